@@ -41,6 +41,13 @@ def pytest_configure() -> None:
     os.environ["DRKIT_LAB_REGISTRY"] = "none"
 
 
+@pytest.fixture(autouse=True)
+def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the developer's terminal, and switches that an earlier test parsed, from changing the output."""
+    for variable in ("COLUMNS", "DRKIT_VERBOSE", "DRKIT_DEBUG"):
+        monkeypatch.delenv(variable, raising=False)
+
+
 @pytest.hookimpl(tryfirst=True)  # xdist reads the marks in this same hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Group tests by file for xdist, so that expensive fixtures are created only once.

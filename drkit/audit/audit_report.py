@@ -30,6 +30,7 @@ _SARIF_SCORES: Final = {CRITICAL: "9.5", HIGH: "8.0", MEDIUM: "5.0", LOW: "2.0"}
 """GitHub's ``security-severity``: critical from 9, high from 7, medium from 4."""
 _SARIF_SCHEMA: Final = "https://json.schemastore.org/sarif-2.1.0.json"
 
+_SUMMARY_FINDINGS = 3
 _FULL_SHARE = 0.995
 _CONFIG_FILES = {"k3s": "/etc/rancher/k3s/config.yaml", "drkit": "drkit.yaml"}
 """The file to edit, by ``Fix.by``."""
@@ -259,6 +260,29 @@ def _sarif_result(audit: AuditResult, rule: AuditRule, finding: Finding, indexes
         ],
         "partialFingerprints": {"drkit/v1": fingerprint},
     }
+
+
+def render_summary(audit: AuditResult) -> Iterator[str]:
+    """Yield a report for one screen: the worst findings with their fix, and the rules behind all others."""
+    yield printable(f"cluster {audit.cluster}, {audit.origin}: level {audit.level.number} of 4, {audit.level.title}")
+    findings = sorted(audit.findings(), key=lambda pair: SEVERITIES.index(pair[0].severity))
+    for rule, finding in findings[:_SUMMARY_FINDINGS]:
+        yield printable(f"{rule.severity.upper():9}{rule.id}: {finding.what}")
+        yield printable(f"  fix: {finding.fix.how}")
+    for severity in SEVERITIES:
+        if ids := [rule.id for rule, _ in findings[_SUMMARY_FINDINGS:] if rule.severity == severity]:
+            yield f"{severity.upper():9}{len(ids)} more: {', '.join(dict.fromkeys(ids))}"
+    if audit.what_if:
+        yield from _text_outages(audit)
+    elif audit.outages:
+        worst = max(audit.outages, key=lambda row: (row.prediction.lasting, row.prediction.seconds))
+        yield printable(f"longest predicted outage: {worst.probe}, {worst.failure}: {format_outage(worst.prediction)}")
+    unchecked = sum(bool(result.skip_reason) for result in audit.rule_results)
+    if unchecked or audit.limitations:
+        yield f"NOT CHECKED: {unchecked} rules; other limitations: {len(audit.limitations)}"
+    yield f"{len(findings) or 'no'} findings; all details: --verbose, or --html FILE"
+    if findings:
+        yield f"next: drkit runbook {findings[0][0].id}"
 
 
 def render_text(audit: AuditResult) -> Iterator[str]:

@@ -208,6 +208,7 @@ class BackupRun:
         touched = {entry.vault for entry in entries if entry.stored}
         if not touched:
             self._raise_nothing_stored(entries)
+        self._report_shared_errors()
         for name in touched:
             in_vault = [entry for entry in entries if entry.vault == name]
             self._source_names[name] = self._report_source_changes(name, in_vault)
@@ -272,11 +273,18 @@ class BackupRun:
             rules = self._config.vaults[sealed.vault].keep
             record_sealed_point(self._vaults[sealed.vault], self._cluster, sealed, rules, verifier)
 
+    def _report_shared_errors(self, *, raised: DrkitError | None = None) -> None:
+        for writer in self._writers.values():
+            if (error := writer.shared_error) and error is not raised:
+                self._reporter.warn(f"{error.message} ({error.hint})" if error.hint else error.message)
+
     def _raise_nothing_stored(self, entries: Sequence[SourceEntry]) -> None:
         """Raise the vault's error if no vault was usable, and ``BackupFailed`` otherwise."""
         tried = [writer for writer in self._writers.values() if writer.attempted]
         if tried[0].fatal is not None and all(writer.unusable for writer in tried):
+            self._report_shared_errors(raised=tried[0].fatal)
             raise tried[0].fatal
+        self._report_shared_errors()
         failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
         transient = all(writer.transient for writer in self._writers.values())
         raise BackupFailed(

@@ -73,6 +73,8 @@ class VaultWriter:
         """The archives stored so far, for a rollback."""
         self.fatal: DrkitError | None = None
         """The error that made the vault unusable for this run."""
+        self.shared_error: DrkitError | None = None
+        """The error that failed all remaining sources. The run reports it once."""
         self.attempted = 0
         self.transient = True
         """Whether all errors so far were transient."""
@@ -169,7 +171,9 @@ class VaultWriter:
         """Warn the user of a failed source and return its descriptor entry."""
         self.transient = self.transient and error.transient
         hint = f" ({error.hint})" if error.hint else ""
-        if not process.is_stopping():
+        if error is self.fatal or not started:
+            self.shared_error = error
+        elif not process.is_stopping():
             self._reporter.warn(f"{self._label(source)}: {error.message}{hint}")
         return SourceEntry(
             name=source.name,

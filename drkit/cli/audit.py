@@ -12,11 +12,14 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    is_verbose,
+    print_lines,
     print_table,
     reporter,
     set_up,
     show_json,
 )
+from drkit.cli.completion import complete_points
 
 if TYPE_CHECKING:
     from drkit.audit.evaluate import AuditResult
@@ -35,7 +38,10 @@ def audit(
     point: Annotated[
         str,
         typer.Option(
-            "--point", metavar="ID", help="Audit a recovery point (id or latest) instead of the live cluster."
+            "--point",
+            metavar="ID",
+            autocompletion=complete_points,
+            help="Audit a recovery point (id or latest) instead of the live cluster.",
         ),
     ] = "",
     what_if: Annotated[
@@ -92,7 +98,8 @@ def _print_rules(*, as_json: bool) -> None:
         show_json({"rules": [rule.as_json() for rule in RULES]})
     else:
         print_table(
-            ["RULE", "SEVERITY", "DESCRIPTION", "RUNBOOK"], [[r.id, r.severity, r.title, r.runbook] for r in RULES]
+            ["RULE", "SEVERITY", "DESCRIPTION"],
+            [[rule.id, rule.severity, f"{rule.title} ({rule.runbook})"] for rule in RULES],
         )
 
 
@@ -136,8 +143,6 @@ def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path
 
 
 def _print_report(result: AuditResult) -> None:
-    from drkit.audit.audit_report import render_text
-    from drkit.common.redaction import mask
+    from drkit.audit.audit_report import render_summary, render_text
 
-    for line in render_text(result):
-        print(mask(line))
+    print_lines(render_text(result) if is_verbose() else render_summary(result))

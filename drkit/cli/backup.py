@@ -8,7 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    is_verbose,
+    print_lines,
+    print_table,
+    reporter,
+    show_json,
+)
+from drkit.cli.completion import cache_names
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -16,6 +27,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
+    from drkit.points.descriptor import Descriptor
 
 
 class BackupScope(StrEnum):
@@ -51,6 +63,7 @@ def backup(
         else:
             print(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
+    cache_names(config, {outcome.descriptor.id: [source.name for source in outcome.descriptor.sources]}, add=True)
     _print_outcome(outcome, as_json=as_json, sealed=config.sealing != "later")
     if outcome.incomplete_in:
         raise typer.Exit(3)
@@ -103,7 +116,6 @@ def _read_config(config_file: ConfigOption) -> Config:
 
 def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> None:
     from drkit.cluster.volume_claims import format_volume
-    from drkit.common.text_format import format_size
 
     point = outcome.descriptor
     if as_json:
@@ -119,14 +131,7 @@ def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> No
             }
         )
         return
-    rows = []
-    for source in point.sources:
-        tables = source.details.get("proof", {}).get("tables", {})
-        row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
-        sizes = [format_size(source.size), format_size(source.added)] if source.stored else ["", ""]
-        detail = row_counts or printable(source.error.partition("\n")[0])
-        rows.append([printable(point.label(source)), source.status, *sizes, detail])
-    print_table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
+    _print_sources(point)
     for volume in point.volumes:
         print(f"not backed up: volume {printable(format_volume(volume))}")
     states = [
@@ -138,3 +143,26 @@ def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> No
     print(f"recovery point {point.id}: {', '.join(states)}")
     for notice in outcome.shrinkage:
         print(f"warning: {notice.message}\nhint: {notice.hint}")
+    if sealed:
+        print("next: drkit verify --deep tests a restore" if outcome.complete else "next: drkit check finds the cause")
+
+
+def _print_sources(point: Descriptor) -> None:
+    """Print the failed sources and the totals, or with ``--verbose`` every source."""
+    from drkit.common.text_format import format_size
+
+    rows = []
+    for source in point.sources:
+        tables = source.details.get("proof", {}).get("tables", {})
+        row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
+        sizes = [format_size(source.size), format_size(source.added)] if source.stored else ["", ""]
+        detail = row_counts or printable(source.error.partition("\n")[0])
+        if not source.ok and not is_verbose():
+            print_lines([f"{printable(point.label(source))}: {source.status}: {detail}"])
+        rows.append([printable(point.label(source)), source.status, *sizes, detail])
+    if is_verbose():
+        print_table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
+    complete = {source.name: source.size for source in point.sources if source.ok}
+    count = f"{len(complete)} of {len({source.name for source in point.sources})} sources"
+    added = sum(source.added for source in point.sources if source.stored)
+    print(f"backed up {count}: {format_size(sum(complete.values()))}, {format_size(added)} new in the vaults")

@@ -6,7 +6,15 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, indent_lines, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    indent_lines,
+    print_lines,
+    show_json,
+)
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 
@@ -57,7 +65,7 @@ def check(
     else:
         for result in results:
             print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.what)}")
-            print(mask(indent_lines(result.said, _INDENT)))
+            print_lines([indent_lines(mask(result.said), _INDENT)])
             if result.hint:
                 print(mask(indent_lines(f"hint: {result.hint}", _INDENT)))
     failed = [result for result in results if not result.ok]

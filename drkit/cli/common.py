@@ -5,21 +5,25 @@ from __future__ import annotations
 import errno
 import functools
 import json
+import os
+import shutil
 import signal
 import sys
 import traceback
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
 
-from drkit.common.errors import EXIT_CODES, DrkitError, PreflightFailed, UsageError
-from drkit.common.redaction import mask, mask_document
-from drkit.common.text_format import format_table, printable
+from drkit.cli.completion import cache_names
+from drkit.common.errors import EXIT_CODES, DrkitError, Interrupted, PreflightFailed, UsageError
+from drkit.common.redaction import mask, mask_credentials, mask_document
+from drkit.common.text_format import fit_table, printable, printable_lines, wrap_line
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
@@ -31,6 +35,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+VERBOSE_VARIABLE, DEBUG_VARIABLE = "DRKIT_VERBOSE", "DRKIT_DEBUG"
+"""Set to 1 by ``--verbose`` and ``--debug``."""
 
 ConfigOption = Annotated[
     Path | None,
@@ -85,6 +92,7 @@ class CommandSetup:
         listing = explain_missing_archives(
             listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
         )
+        cache_names(self.config, {point.id: [source.name for source in point.sources] for point in listing.points})
         return listing.from_vault(from_vault) if from_vault else listing
 
 
@@ -132,6 +140,7 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     collected = gather_facts(
         setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
     )
+    collected = replace(collected, scheduler=job_status.read_scheduler_facts(setup.config))
     return assess_status(collected), listings.fatal_error
 
 
@@ -150,29 +159,61 @@ def handle_errors(command: Callable[P, R]) -> Callable[P, R]:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves it
                 signal.signal(number, _interrupt)
-        as_json = bool(kwargs.get("as_json"))
-        try:
+        with _diagnostic_log(), _error_exit(as_json=bool(kwargs.get("as_json"))):
             return command(*args, **kwargs)
-        except typer.Exit:
-            raise
-        except DrkitError as error:
-            _fail(error.exit_code, error.message, error.hint, as_json=as_json, transient=error.transient)
-        except KeyboardInterrupt:
-            from drkit.common import process
-
-            process.stop_all()
-            _fail(130, "interrupted", "", as_json=as_json)
-        except BrokenPipeError:
-            sys.stderr.close()  # the reader closed the pipe, so exit quietly
-            raise typer.Exit(1) from None
-        except Exception as error:  # noqa: BLE001 - report unexpected errors with the documented exit code
-            if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
-                message = f"this machine's disk is full: {error}"
-                _fail(PreflightFailed.exit_code, message, "free disk space; see df -h", as_json=as_json)
-            _print_error(traceback.format_exc().rstrip())
-            _fail(1, "unexpected error", "please report it with the lines above", as_json=as_json)
 
     return run
+
+
+def is_verbose() -> bool:
+    """Return whether the user asked for details, with ``--verbose`` or ``--debug``."""
+    return "1" in (os.environ.get(VERBOSE_VARIABLE), os.environ.get(DEBUG_VARIABLE))
+
+
+@contextmanager
+def _diagnostic_log() -> Iterator[None]:
+    """Show the diagnostic log if requested, and save it if the command fails."""
+    from drkit.common import diagnostics, progress
+
+    def show(message: str) -> None:
+        log = progress.JsonLog() if progress.json_logs_enabled() else progress.TextLog()
+        log.emit(progress.LogLevel.INFO, message)
+
+    with diagnostics.capture(show if is_verbose() else None):
+        try:
+            yield
+        except typer.Exit as end:
+            if end.exit_code not in {0, UsageError.exit_code}:
+                diagnostics.save_log(f"drkit {' '.join(sys.argv[1:])}: exit code {end.exit_code}")
+            raise
+
+
+@contextmanager
+def _error_exit(*, as_json: bool) -> Iterator[None]:
+    try:
+        yield
+    except typer.Exit:
+        raise
+    except DrkitError as error:
+        _fail(error, as_json=as_json)
+    except (KeyboardInterrupt, typer.Abort):
+        from drkit.common import process
+
+        process.stop_all()
+        _fail(Interrupted("interrupted"), as_json=as_json)
+    except BrokenPipeError:
+        sys.stderr.close()  # the reader closed the pipe, so exit quietly
+        raise typer.Exit(1) from None
+    except Exception as error:  # noqa: BLE001 - report unexpected errors with the documented exit code
+        from drkit.common import diagnostics
+
+        if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
+            message = f"this machine's disk is full: {error}"
+            _fail(PreflightFailed(message, "free disk space; see df -h"), as_json=as_json)
+        for frame in traceback.format_tb(error.__traceback__):
+            diagnostics.remember(frame.rstrip())
+        hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
+        _fail(DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint), as_json=as_json)
 
 
 def _interrupt(number: int, _: object) -> None:
@@ -183,21 +224,28 @@ def _interrupt(number: int, _: object) -> None:
     raise KeyboardInterrupt
 
 
-def _fail(code: int, message: str, hint: str, *, as_json: bool, transient: bool = False) -> NoReturn:
+def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
+    if os.environ.get(DEBUG_VARIABLE) == "1":
+        _print_error(mask_credentials(traceback.format_exc().rstrip()))
     if as_json:
-        show_json({"error": {"code": code, "message": message, "hint": hint, "passes": transient}})
-    _print_error(message, hint, prefix="error: ", code=code)
-    raise typer.Exit(code)
+        show_json(error_as_json(error))
+    _print_error(error.message, error.hint, prefix="error: ", code=error.exit_code)
+    raise typer.Exit(error.exit_code)
+
+
+def error_as_json(error: DrkitError) -> dict[str, Any]:
+    """Return the part of a command's JSON document that reports an error."""
+    return {"error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "passes": error.transient}}
 
 
 def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:
     """Print an error to stderr in the configured log format."""
-    from drkit.common import progress
-    from drkit.common.text_format import printable_lines
+    from drkit.common import diagnostics, progress
 
     if progress.json_logs_enabled():
         progress.JsonLog().emit(progress.LogLevel.ERROR, message, code=code, hint=hint or None)
         return
+    diagnostics.remember(f"{prefix}{message}")
     print(printable_lines(mask(f"{prefix}{message}")), file=sys.stderr)
     if hint:
         print(printable_lines(mask(f"hint: {hint}")), file=sys.stderr)
@@ -210,8 +258,21 @@ def show_json(document: dict[str, Any]) -> None:
 
 def print_table(headings: list[str], rows: list[list[str]]) -> None:
     """Print a plain table to stdout, with secrets masked."""
-    for line in format_table(headings, rows):
-        print(mask(line))
+    masked = [[mask(cell) for cell in row] for row in rows]
+    print("\n".join(fit_table(headings, masked, _output_width())))
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines to stdout with secrets masked. On a terminal, wrap them at spaces unless details were requested."""
+    # Details include wide tables and commands to copy.
+    width = sys.maxsize if is_verbose() else _output_width()
+    for line in printable_lines(mask("\n".join(lines))).splitlines():
+        print("\n".join(wrap_line(line, width, len(line) - len(line.lstrip()) + 2)))
+
+
+def _output_width() -> int:
+    """Return $COLUMNS or the terminal's width. A pipe has no limit, so that grep sees complete lines."""
+    return shutil.get_terminal_size((sys.maxsize, 0)).columns
 
 
 def indent_lines(text: str, indent: int) -> str:

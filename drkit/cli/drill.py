@@ -8,7 +8,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    is_verbose,
+    print_lines,
+    print_table,
+    reporter,
+    show_json,
+)
+from drkit.cli.completion import complete_scenarios
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -23,6 +34,7 @@ if TYPE_CHECKING:
     from drkit.drill.run_suite import DrillPreview, SuiteRun
     from drkit.drill.scenario.model import Scenario
     from drkit.drill.scenario.scenario_files import ScenarioFile
+    from drkit.drill.verdict import Verdict
 
 
 VERDICT_EXIT_CODES = (20, 21, 22)
@@ -116,7 +128,10 @@ def _verdict_cells(last: PastRun | None) -> list[str]:
 @handle_errors
 def run(
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Scenarios to run; see drkit drill list.")
+        list[str] | None,
+        typer.Argument(
+            metavar="NAME", autocompletion=complete_scenarios, help="Scenarios to run; see drkit drill list."
+        ),
     ] = None,
     suite: Annotated[str, typer.Option("--suite", help="Run all scenarios of this suite in sequence.")] = "",
     repeat: Annotated[int, typer.Option("--repeat", min=1, help="Number of runs per scenario.")] = 1,
@@ -185,9 +200,17 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 @handle_errors
 def report(
     record: Annotated[
-        Path | None, typer.Argument(metavar="[RECORD]", help="A drill's record file. Default: the newest.")
+        Path | None, typer.Argument(metavar="RECORD", help="A drill's record file. Default: the newest.")
     ] = None,
-    trend: Annotated[str, typer.Option("--trend", help="Report on all past runs of this scenario.")] = "",
+    trend: Annotated[
+        str,
+        typer.Option(
+            "--trend",
+            metavar="NAME",
+            autocompletion=complete_scenarios,
+            help="Report on all past runs of this scenario.",
+        ),
+    ] = "",
     as_json: JsonOption = False,
 ) -> None:
     """Recompute the verdict and reports of a recorded drill.
@@ -197,7 +220,7 @@ def report(
     from drkit.common.errors import UsageError
     from drkit.drill import history
     from drkit.drill.judge import record_file
-    from drkit.drill.report import report_files, verdict_text
+    from drkit.drill.report import report_files
     from drkit.drill.report import trend as trends
 
     if record is not None and trend:
@@ -234,9 +257,15 @@ def report(
     if as_json:
         show_json(report_files.verdict_json(verdict, reports))
     else:
-        for line in [*verdict_text.render_verdict(verdict), f"page: {reports.page}"]:
-            print(line)
+        _print_verdict(verdict, reports.page)
     raise typer.Exit(verdict.exit_code)
+
+
+def _print_verdict(verdict: Verdict, page: Path) -> None:
+    from drkit.drill.report import verdict_text
+
+    render = verdict_text.render_verdict if is_verbose() else verdict_text.render_verdict_summary
+    print_lines([*render(verdict), f"page: {page}"])
 
 
 def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario], *, as_json: bool) -> None:
@@ -258,8 +287,8 @@ def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
         show_json({**result.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in result.reports]})
         return
     for verdict, reports in result.verdicts:
-        for line in [*verdict_text.render_verdict(verdict), f"page: {reports.page}", ""]:
-            print(line)
+        _print_verdict(verdict, reports.page)
+        print()
     if len(result.verdicts) != 1 or result.total.not_run:
         for line in [*verdict_text.render_suite(result.total), *(f"report: {path}" for path in result.reports)]:
             print(line)

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    reporter,
+    show_json,
+)
+from drkit.cli.completion import complete_vaults
 from drkit.common.text_format import printable as sanitize
 
 if TYPE_CHECKING:
@@ -77,7 +85,7 @@ def export(
         print(f"{len(result.items)} items for {len(result.recipients)} recipients; SHA-256 {result.sha256}")
         for missing in result.missing:
             print(f"NOT INCLUDED: {sanitize(missing.name)}: {sanitize(missing.why)}")
-        print("store the bundle away from this machine, and the identity in a different place")
+        print("move the bundle off this machine, and keep the identity in a different place")
         print("test that the bundle opens the vaults: drkit keys check --identity FILE")
     if result.missing:
         raise typer.Exit(3)
@@ -199,7 +207,9 @@ def rotate() -> None:
 
 @handle_errors
 def rotate_passphrase(
-    vault: Annotated[str, typer.Argument(metavar="VAULT", help="The vault's name in drkit.yaml.")],
+    vault: Annotated[
+        str, typer.Argument(metavar="VAULT", autocompletion=complete_vaults, help="The vault's name in drkit.yaml.")
+    ],
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -27,20 +27,27 @@ from drkit.cli import (
     runbook,
     schedule,
     status,
+    support_bundle,
     vault,
     verify,
 )
 from drkit.cli.common import exit_codes_help
+from drkit.cli.help_pages import style_commands
+
+_RENAMED_OPTIONS = {"part-will-do": "allow-partial", "patience": "retry-for", "accept-vanished": "accept-missing"}
+"""Former spellings, which still work but are not shown."""
 
 app = typer.Typer(
     name="drkit",
-    help="Backup, disaster recovery and high-availability drills for small k3s clusters.",
+    help="Backup, disaster recovery and high-availability drills for small k3s clusters. Start with: drkit init",
     epilog=exit_codes_help(),
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    add_completion=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
+    context_settings={
+        "help_option_names": ["-h", "--help"],
+        "token_normalize_func": lambda name: _RENAMED_OPTIONS.get(name, name),
+    },
 )
 init.add_to(app)
 check.add_to(app)
@@ -61,6 +68,8 @@ keys.add_to(app)
 schedule.add_to(app)
 cronjobs.add_to(app)
 lab.add_to(app)
+support_bundle.add_to(app)
+style_commands(app)
 
 
 def _print_version(value: bool) -> None:

@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, exit_codes_help, handle_errors, read_cluster_status, reporter, set_up
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    read_cluster_status,
+    reporter,
+    set_up,
+    show_json,
+)
 
 if TYPE_CHECKING:
     from drkit.cli.common import CommandSetup
@@ -36,8 +45,11 @@ def metrics(
     address: Annotated[
         str, typer.Option("--address", help="Listen address for --serve. There is no authentication or TLS.")
     ] = "127.0.0.1",
-    every: Annotated[float, typer.Option("--every", min=1, help="Refresh interval for --serve in seconds.")] = 300,
+    every: Annotated[
+        float, typer.Option("--every", metavar="SECONDS", min=1, help="Refresh interval for --serve in seconds.")
+    ] = 300,
     config_file: ConfigOption = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Export the cluster's status as Prometheus metrics.
 
@@ -48,14 +60,14 @@ def metrics(
     from drkit.common.redaction import mask
     from drkit.monitor import metric_export
 
-    if serve is not None and (textfile is not None or push):
-        raise UsageError("--serve cannot be combined with --textfile or --push")
+    if serve is not None and (textfile is not None or push or as_json):
+        raise UsageError("--serve cannot be combined with --textfile, --push or --json")
     setup = set_up(config_file, lock_wait=_LOCK_SECONDS)
     if serve is not None:
         _serve(setup, address, serve, every)
         return
     status, _ = read_cluster_status(setup)
-    if textfile is None and not push:
+    if textfile is None and not push and not as_json:
         print(mask(metric_export.render_metrics(status)), end="")
     try:
         if textfile is not None:
@@ -63,6 +75,8 @@ def metrics(
     finally:  # push even if the file cannot be written
         if push:
             metric_export.push_metrics(status, push, setup.config.metrics.part)
+    if as_json:
+        show_json({"metrics": metric_export.metrics_as_json(status)})
 
 
 def _serve(setup: CommandSetup, address: str, port: int, interval: float) -> None:

@@ -19,6 +19,7 @@ from drkit.cli.common import (
     set_up,
     show_json,
 )
+from drkit.cli.completion import complete_points
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ def points(context: typer.Context, config_file: ConfigOption = None, as_json: Js
     """
     if context.invoked_subcommand is None:
         _list(config_file, as_json=as_json)
+    else:  # options before the subcommand apply to it
+        context.default_map = {context.invoked_subcommand: {"config_file": config_file, "as_json": as_json}}
 
 
 @handle_errors
@@ -110,13 +113,13 @@ def _print_list(catalog: Catalog) -> None:
     rows = []
     for point in catalog.points:
         unverified = "partial" if point.verification_times() else "no"
-        verified = f"{point.verified.level} {point.verified.at}" if point.verified else unverified
+        verified = f"{point.verified.level} {point.verified.at[:10]}" if point.verified else unverified
         intact = point.complete_sources
         count = f"{len(intact)} of {len(point.sources)}"
         total_size = format_size(sum(source.size for source in intact))
         condition = f"{describe_state(point)}, SHRANK" if point.shrinkage else describe_state(point)
-        rows.append([point.id, point.summary.created, condition, count, total_size, verified])
-    print_table(["POINT", "CREATED", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
+        rows.append([point.id, condition, count, total_size, verified])
+    print_table(["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
 
 
 def describe_state(point: Point) -> str:
@@ -129,7 +132,9 @@ def describe_state(point: Point) -> str:
 
 @handle_errors
 def show(
-    point: Annotated[str, typer.Argument(help="The point's id, the start of it, or latest.")] = "latest",
+    point: Annotated[
+        str, typer.Argument(autocompletion=complete_points, help="The point's id, the start of it, or latest.")
+    ] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -184,8 +189,10 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
 
 @handle_errors
 def diff(
-    old: Annotated[str, typer.Argument(help="The earlier point. Default: the second newest.")] = "",
-    new: Annotated[str, typer.Argument(help="The later point.")] = "latest",
+    old: Annotated[
+        str, typer.Argument(autocompletion=complete_points, help="The earlier point. Default: the second newest.")
+    ] = "",
+    new: Annotated[str, typer.Argument(autocompletion=complete_points, help="The later point.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -239,7 +246,12 @@ def _format_values(change: PointDifference) -> str:
 
 @handle_errors
 def accept(
-    point: Annotated[str, typer.Argument(help="The point that reported the loss: its id, or the start of it.")] = "",
+    point: Annotated[
+        str,
+        typer.Argument(
+            autocompletion=complete_points, help="The point that reported the loss: its id, or the start of it."
+        ),
+    ] = "",
     accept_all: Annotated[bool, typer.Option("--all", help="Accept the losses that all points have reported.")] = False,
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
@@ -275,7 +287,7 @@ def accept(
 
 @handle_errors
 def drop(
-    point: Annotated[str, typer.Argument(help="The point's id, or the start of it.")],
+    point: Annotated[str, typer.Argument(autocompletion=complete_points, help="The point's id, or the start of it.")],
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -283,7 +295,7 @@ def drop(
     """Delete one recovery point from all vaults.
 
     Use it for a point that a wrong clock dated in the future. The only complete or verified backup of a source is never
-    deleted. Other machines that know the point report it as missing until you run drkit prune --accept-vanished there.
+    deleted. Other machines that know the point report it as missing until you run drkit prune --accept-missing there.
     """
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock

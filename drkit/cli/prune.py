@@ -16,6 +16,7 @@ from drkit.cli.common import (
     set_up,
     show_json,
 )
+from drkit.cli.completion import complete_points
 
 
 def add_to(app: typer.Typer) -> None:
@@ -26,9 +27,13 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def prune(
     plan: Annotated[bool, typer.Option("--plan", help="Show what would be removed, and change nothing.")] = False,
-    accept_vanished: Annotated[
+    accept_missing: Annotated[
         list[str] | None,
-        typer.Option(metavar="POINT", help="Accept that archives of this point are missing or changed."),
+        typer.Option(
+            metavar="POINT",
+            autocompletion=complete_points,
+            help="Accept that archives of this point are missing or changed.",
+        ),
     ] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -47,7 +52,7 @@ def prune(
         pruner = PruneRun(
             setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use
         )
-        results = pruner.execute(carry_out=not plan, accepted=accept_vanished or ())
+        results = pruner.execute(carry_out=not plan, accepted=accept_missing or ())
     if as_json:
         show_json(
             {

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import ConfigOption, ConfirmOption, JsonOption, exit_codes_help, handle_errors, set_up
+from drkit.cli.completion import complete_points, complete_sources, complete_targets, complete_vaults
 
 
 def add_to(app: typer.Typer) -> None:
@@ -17,29 +18,54 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def restore(
-    to: Annotated[str, typer.Option("--to", help="Name of a target under clusters in drkit.yaml.")] = "",
-    into: Annotated[Path | None, typer.Option("--into", help="Write the archives into this directory instead.")] = None,
+    to: Annotated[
+        str,
+        typer.Option(
+            "--to", metavar="TARGET", autocompletion=complete_targets, help="A name under clusters in drkit.yaml."
+        ),
+    ] = "",
+    into: Annotated[
+        Path | None, typer.Option("--into", metavar="DIR", help="Write the archives into this directory instead.")
+    ] = None,
     point: Annotated[
-        str, typer.Option("--point", help="A recovery point's id, or latest for the newest backup of each source.")
+        str,
+        typer.Option(
+            "--point",
+            metavar="ID",
+            autocompletion=complete_points,
+            help="A recovery point's id, or latest for the newest backup of each source.",
+        ),
     ] = "latest",
     at: Annotated[
-        str, typer.Option("--at", help="Use the newest backup of each source at or before this time (ISO 8601, UTC).")
+        str,
+        typer.Option(
+            "--at", metavar="TIME", help="Use the newest backup of each source at or before this time (ISO 8601, UTC)."
+        ),
     ] = "",
     mode: Annotated[
         str,
-        typer.Option("--mode", help="etcd keeps the cluster's identity; manifests creates a new one."),
+        typer.Option("--mode", metavar="MODE", help="etcd keeps the cluster's identity; manifests creates a new one."),
     ] = "",
     only: Annotated[
         list[str] | None,
-        typer.Option("--only", help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated."),
+        typer.Option(
+            "--only",
+            metavar="SOURCE",
+            autocompletion=complete_sources,
+            help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated.",
+        ),
     ] = None,
     namespace: Annotated[
         list[str] | None,
-        typer.Option("--namespace", help="Rename a namespace: OLD=NEW; may be repeated."),
+        typer.Option("--namespace", metavar="OLD=NEW", help="Rename a namespace; may be repeated."),
     ] = None,
     from_vault: Annotated[
         str,
-        typer.Option(metavar="NAME", help="Use only this vault's copy of the sources that are backed up to it."),
+        typer.Option(
+            metavar="NAME",
+            autocompletion=complete_vaults,
+            help="Use only this vault's copy of the sources that are backed up to it.",
+        ),
     ] = "",
     expect_point: Annotated[
         list[str] | None,

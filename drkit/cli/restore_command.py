@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from drkit.backup.sources.from_config import read_dsn
-from drkit.cli.common import CommandSetup, reporter, show_json
+from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_takeover
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed, UsageError
@@ -119,8 +119,7 @@ class RestoreCommand:
         if self._as_json:
             show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "lacks": missing}})
             return
-        for line in report_output.format_plan(plan, forecast):
-            print(mask(line))
+        print_lines(report_output.format_plan(plan, forecast, brief=not is_verbose()))
         if missing:
             print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
 
@@ -254,7 +253,7 @@ class RestoreCommand:
         if self._as_json:
             show_json({**report.as_json(), "report": str(report_path(report))})
             return
-        for line in report_output.format_report(report):
+        for line in report_output.format_report(report, brief=not is_verbose()):
             print(mask(line))
 
 
@@ -327,6 +326,7 @@ def get_target(config: Config, to: str) -> Target:
         raise ConfigurationError(
             f"clusters: there is no target {to} (configured: {configured})",
             f"add it: clusters: {{{to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: …}}}}}}, for a"
-            " whole cluster; or {databases: [{name: …, dsn: {env: …}}]}",
+            f" cluster; or clusters: {{{to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}}},"
+            " for one database",
         )
     return target

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    is_verbose,
+    print_table,
+    show_json,
+)
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -47,18 +56,19 @@ def once(
         str,
         typer.Argument(metavar="JOB", help="A job from `schedule show`, or `backup` to back up everything."),
     ],
-    patience: Annotated[
+    retry_for: Annotated[
         str,
         typer.Option(metavar="TIME", help="Retry for this long, such as 3h, if a vault is unreachable or locked."),
     ] = "0",
-    part_will_do: Annotated[
+    allow_partial: Annotated[
         bool,
         typer.Option(
-            "--part-will-do",
+            "--allow-partial",
             help="Exit with 0 if a partial backup was sealed, so that Kubernetes does not repeat the job.",
         ),
     ] = False,
     config_file: ConfigOption = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Run one job now and exit with its exit code.
 
@@ -71,15 +81,17 @@ def once(
     from drkit.schedule.jobs import find_job
 
     try:
-        retry_seconds = parse_duration(patience)
+        retry_seconds = parse_duration(retry_for)
     except ValueError as error:
-        raise UsageError(f"--patience {patience}: {error}") from error
+        raise UsageError(f"--retry-for {retry_for}: {error}") from error
     config, file = _read_config(config_file)
     job = find_job(config, file, name)
     if job is None:
         raise UsageError(f"{file}: no job {name} is scheduled", "list the jobs: drkit schedule show")
     result, status = _run_job(JobRunner(job, _create_job_context(config, file)), retry_seconds)
-    raise typer.Exit(0 if part_will_do and result.sealed and status == BackupFailed.exit_code else status)
+    if as_json:
+        show_json({"job": job.name, **result.model_dump(mode="json")})
+    raise typer.Exit(0 if allow_partial and result.sealed and status == BackupFailed.exit_code else status)
 
 
 def _create_job_context(config: Config, file: Path) -> SchedulerContext:
@@ -127,7 +139,10 @@ def _run_job(runner: JobRunner, retry_seconds: float) -> tuple[FinishedRun, int]
 
 
 @handle_errors
-def run(config_file: ConfigOption = None) -> None:
+def run(
+    config_file: ConfigOption = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Log JSON lines, even on a terminal.")] = False,
+) -> None:
     """Run the scheduler until it is stopped.
 
     SIGTERM and Ctrl-C stop running jobs, revert their changes and exit with 0. A job that missed runs, for example
@@ -139,9 +154,11 @@ def run(config_file: ConfigOption = None) -> None:
     Logs go to stderr: text on a terminal and JSON lines otherwise. Set DRKIT_LOG=json|text to override.
     """
     from drkit.common import process
-    from drkit.common.progress import LogLevel
+    from drkit.common.progress import LOG_FORMAT_VARIABLE, LogLevel
     from drkit.schedule.daemon import Daemon
 
+    if as_json:
+        os.environ[LOG_FORMAT_VARIABLE] = "json"
     current = _load_schedule(config_file)
     try:
         while True:
@@ -175,13 +192,7 @@ def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
     file = find_config(config_file).resolve()
     text = read_config_text(file)
     config, scheduled = _load_jobs(file)
-    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), _unscheduled_vaults(config))
-
-
-def _unscheduled_vaults(config: Config) -> tuple[str, ...]:
-    from drkit.common.config.sections import GROUPS
-
-    return tuple(name for name, vault in config.vaults.items() if vault.schedule is None and name in GROUPS)
+    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), config.unscheduled_vaults)
 
 
 def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, daemon: Daemon) -> _LoadedSchedule:
@@ -226,11 +237,12 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
         return
     status = "SCHEDULER NOT RUNNING" if view.scheduler is None else f"scheduler: {view.scheduler}"
     print(f"cluster {printable(cluster)}: {status}")
-    print_table(list(HEADINGS), view.rows())
+    columns = [HEADINGS.index(name) for name in (HEADINGS if is_verbose() else ("JOB", "NEXT", "LAST RUN", "RESULT"))]
+    print_table([HEADINGS[column] for column in columns], [[row[column] for column in columns] for row in view.rows()])
 
 
 @handle_errors
-def unit(config_file: ConfigOption = None) -> None:
+def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """Print a systemd unit for the scheduler.
 
     The service runs as the current user.
@@ -242,14 +254,18 @@ def unit(config_file: ConfigOption = None) -> None:
     from drkit.schedule import systemd_unit
 
     config, _ = _load_jobs(config_file)
-    for name in _unscheduled_vaults(config):
+    for name in config.unscheduled_vaults:
         typer.echo(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule", err=True)
     command = (*process.DRKIT_ARGV, "schedule", "run", "--config", str(find_config(config_file).resolve()))
     installation = systemd_unit.Installation(
         getpass.getuser(), command, state.state_dir(), state.cache_dir(), systemd_unit.writable_paths(config)
     )
     on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    print(systemd_unit.render_unit(config.cluster.name, installation, on_servers=on_servers), end="")
+    text = systemd_unit.render_unit(config.cluster.name, installation, on_servers=on_servers)
+    if as_json:
+        show_json({"unit": text})
+    else:
+        print(text, end="")
 
 
 def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ...]]:

@@ -12,6 +12,8 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    is_verbose,
+    print_lines,
     read_cluster_status,
     set_up,
     show_json,
@@ -34,8 +36,8 @@ def status(
 ) -> None:
     """Show whether the cluster could be restored right now.
 
-    The answer is safe, at risk or would be lost, followed by what to fix. Then lists the newest complete backup of each
-    source with its age and last verification, and the state of vaults, drills, restores and jobs.
+    The answer is safe, at risk or would be lost, followed by what to fix. With --verbose, also shows every source,
+    vault, drill, restore and job.
     """
     from drkit.common import state
     from drkit.monitor.status import status_report
@@ -48,5 +50,4 @@ def status(
     if as_json:
         show_json(result.as_json())
         return
-    for line in status_report.render_status_text(result):
-        print(mask(line))
+    print_lines(status_report.render_status_text(result, brief=not is_verbose()))

@@ -8,12 +8,18 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, set_up, show_json
+from drkit.cli.completion import complete_vaults
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     epilog = exit_codes_help(3, 10, 11, 12, 13)
-    group = typer.Typer(help="Maintain the vaults.", rich_markup_mode=None, epilog=epilog, no_args_is_help=True)
+    group = typer.Typer(
+        help="Accept a vault that was restored from a snapshot.",
+        rich_markup_mode=None,
+        epilog=epilog,
+        no_args_is_help=True,
+    )
     group.command("accept-rollback", epilog=epilog)(accept_rollback)
     app.add_typer(group, name="vault")
 
@@ -22,7 +28,11 @@ def add_to(app: typer.Typer) -> None:
 def accept_rollback(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[VAULT]...", help="Default: every vault that is older than this machine has seen it."),
+        typer.Argument(
+            metavar="VAULT",
+            autocompletion=complete_vaults,
+            help="Default: every vault that is older than this machine has seen it.",
+        ),
     ] = None,
     plan: Annotated[bool, typer.Option("--plan", help="Show the lost recovery points, and change nothing.")] = False,
     config_file: ConfigOption = None,

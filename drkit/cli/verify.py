@@ -11,13 +11,17 @@ import typer
 from drkit.cli.common import (
     ConfigOption,
     JsonOption,
+    error_as_json,
     exit_codes_help,
     handle_errors,
     indent_lines,
+    is_verbose,
     reporter,
     set_up,
     show_json,
 )
+from drkit.cli.completion import complete_points, complete_vaults
+from drkit.common.errors import DrkitError
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
@@ -28,6 +32,9 @@ if TYPE_CHECKING:
     from drkit.points.selection import RecoverySet
 
 
+_MAX_LISTED = 18
+
+
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
     app.command("verify", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(verify)
@@ -36,7 +43,11 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def verify(
     point: Annotated[
-        str, typer.Argument(help="A recovery point. Default: all, or with --deep the newest backup of each source.")
+        str,
+        typer.Argument(
+            autocompletion=complete_points,
+            help="A recovery point. Default: all, or with --deep the newest backup of each source.",
+        ),
     ] = "",
     deep: Annotated[
         bool, typer.Option("--deep", help="Restore into a scratch server and compare the contents.")
@@ -47,7 +58,9 @@ def verify(
             "--api", metavar="KUBECONFIG", help="With --deep: also apply every object to this cluster as a dry run."
         ),
     ] = None,
-    from_vault: Annotated[str, typer.Option(metavar="NAME", help="Verify only the copies in this vault.")] = "",
+    from_vault: Annotated[
+        str, typer.Option(metavar="NAME", autocompletion=complete_vaults, help="Verify only the copies in this vault.")
+    ] = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -89,7 +102,7 @@ def verify(
     results.update_known_problems(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
     _print_results(
         verification.findings,
-        [error.message for error in verification.access_errors],
+        verification.access_errors,
         covered,
         deep=deep,
         as_json=as_json,
@@ -97,7 +110,7 @@ def verify(
     if verification.findings.problems:
         raise typer.Exit(13)
     for error in verification.access_errors:
-        raise error
+        raise typer.Exit(error.exit_code) if as_json else error  # --json prints one document
 
 
 def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:
@@ -110,7 +123,12 @@ def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet
 
 
 def _print_results(
-    findings: VerifyResults, unreachable: list[str], covered: dict[str, ReadCoverage], *, deep: bool, as_json: bool
+    findings: VerifyResults,
+    unreachable: list[DrkitError],
+    covered: dict[str, ReadCoverage],
+    *,
+    deep: bool,
+    as_json: bool,
 ) -> None:
     failures = findings.problems
     if as_json:
@@ -121,12 +139,17 @@ def _print_results(
                 "verified": verified,
                 "deep": deep,
                 "looked_at": checked,
-                "unreached": unreachable,
+                "unreached": [error.message for error in unreachable],
+                **(error_as_json(unreachable[0]) if unreachable and not failures else {}),
                 "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
             }
         )
         return
-    for item in findings.items:
+    shown = findings.items
+    if len(shown) > _MAX_LISTED and not is_verbose():
+        shown = [item for item in shown if item.problems]
+        print(f"ok    {len(findings.items) - len(shown)} checks; --verbose lists them")
+    for item in shown:
         print(f"{'FAIL' if item.problems else 'ok':<6}{printable(item.subject)}")
         for text in item.problems:
             print(indent_lines(text, 6))

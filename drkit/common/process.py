@@ -6,19 +6,23 @@ cannot do that safely between fork and exec, so children are started through uti
 
 from __future__ import annotations
 
+import logging
 import os
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import threading
+import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
-from drkit.common.redaction import mask
+from drkit.common.redaction import mask, mask_credentials
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -29,10 +33,14 @@ DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
 TAIL_LINES = 12
 """The number of trailing output lines in an error message."""
 _BUFFERED_LINES = 200
+_MAX_LOGGED_ARGUMENT = 250
 
 _INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", "BORG_HOST_ID")
 """``BORG_HOST_ID`` identifies the pod; see ``drkit.vault.local_state``."""
 
+_logger = logging.getLogger(__name__)
+_starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKeyDictionary()
+"""The program and monotonic start time of each child whose exit was not logged yet."""
 _children: set[subprocess.Popen[bytes]] = set()
 _children_lock = threading.Lock()
 _stopping = threading.Event()
@@ -65,7 +73,7 @@ def tail(text: str) -> str:
     return mask("\n".join(lines[-TAIL_LINES:]))
 
 
-def spawn(
+def spawn(  # noqa: PLR0913 - the options of Popen
     argv: Sequence[str],
     *,
     env: Mapping[str, str] | None = None,
@@ -75,6 +83,7 @@ def spawn(
     pass_fds: Iterable[int] = (),
     user: str | None = None,
     cwd: str | None = None,
+    log_arguments: bool = True,
 ) -> subprocess.Popen[bytes]:
     """Start ``argv`` as a child that the kernel kills if drkit dies.
 
@@ -85,6 +94,7 @@ def spawn(
         argv: must not contain secrets.
         env: the complete environment. Default: ``clean_environment()``.
         user: an unprivileged user to run as; requires root.
+        log_arguments: false for a command that the user wrote, which may contain a secret.
 
     Raises:
         FileNotFoundError: the program does not exist.
@@ -113,7 +123,12 @@ def spawn(
             _children.add(child)
             return child
 
-    return _spawner.submit(start).result()
+    child = _spawner.submit(start).result()
+    _starts[child] = argv[0].rpartition("/")[2], time.monotonic()
+    # Mask first: a quoted or shortened secret would no longer match.
+    words = (word if len(word) <= _MAX_LOGGED_ARGUMENT else f"{word[:40]}…" for word in map(mask_credentials, argv))
+    _logger.info("process %d: %s", child.pid, shlex.join(words) if log_arguments else f"{argv[0]} …")
+    return child
 
 
 def setpriv_prefix(user: str | None) -> list[str]:
@@ -133,6 +148,9 @@ def untrack(child: subprocess.Popen[bytes]) -> None:
     """Stop tracking a child that has been waited for."""
     with _children_lock:
         _children.discard(child)
+    if start := _starts.pop(child, None):
+        program, seconds = start[0], time.monotonic() - start[1]
+        _logger.info("process %d: %s exited with %s after %.2f s", child.pid, program, child.returncode, seconds)
 
 
 def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
@@ -211,6 +229,7 @@ def run(
     stdin: bytes | None = None,
     pass_fds: Iterable[int] = (),
     user: str | None = None,
+    log_arguments: bool = True,
 ) -> Completed:
     """Run ``argv`` to completion and return its result, whatever the exit status. See ``spawn`` for details.
 
@@ -222,7 +241,7 @@ def run(
         FileNotFoundError: the program does not exist.
     """
     feed = subprocess.DEVNULL if stdin is None else subprocess.PIPE
-    child = spawn(argv, env=env, stdin=feed, pass_fds=pass_fds, user=user)
+    child = spawn(argv, env=env, stdin=feed, pass_fds=pass_fds, user=user, log_arguments=log_arguments)
     try:
         stdout, stderr = child.communicate(stdin, timeout=deadline)
     except subprocess.TimeoutExpired:

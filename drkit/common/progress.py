@@ -7,6 +7,7 @@ Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``mess
 from __future__ import annotations
 
 import json
+import logging
 import os
 import sys
 import threading
@@ -15,6 +16,7 @@ from contextlib import contextmanager
 from enum import StrEnum
 from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
+from drkit.common import diagnostics
 from drkit.common.clock import SystemClock, format_timestamp_ms
 from drkit.common.redaction import mask, mask_document
 from drkit.common.text_format import format_size, printable_lines
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 LOG_FORMAT_VARIABLE = "DRKIT_LOG"
 """Selects the log format: ``json`` or ``text``."""
 _LINE_EVERY_SECONDS = 10.0
+
+_logger = logging.getLogger(__name__)
 
 
 class LogLevel(StrEnum):
@@ -115,6 +119,7 @@ class TextLog:
 
 
 def _write(stream: IO[str] | None, lock: threading.Lock, text: str) -> None:
+    diagnostics.remember(text)
     with lock:
         print(text, file=stream or sys.stderr, flush=True)
 
@@ -141,6 +146,7 @@ class JsonReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
+        _logger.info("%s: started", name)
         task = _JsonTask(self._log, name)
         try:
             yield task
@@ -223,6 +229,7 @@ class PlainReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
+        _logger.info("%s: started", name)
         started = time.monotonic()
         task = _PlainTask(self, name)
         try:
@@ -234,8 +241,7 @@ class PlainReporter:
         self.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
 
     def note(self, text: str) -> None:
-        with self._lock:
-            print(mask(text), file=sys.stderr, flush=True)  # noqa: T201 - the reporter's output
+        _write(None, self._lock, printable_lines(mask(text)))
 
     def warn(self, text: str) -> None:
         self.note(f"warning: {text}")
@@ -271,6 +277,7 @@ class TerminalReporter:
             TimeElapsedColumn,
             TransferSpeedColumn,
         )
+        from rich.theme import Theme  # noqa: PLC0415 - slow import
 
         self._progress = Progress(
             TextColumn("{task.description}"),
@@ -278,7 +285,7 @@ class TerminalReporter:
             DownloadColumn(),
             TransferSpeedColumn(),
             TimeElapsedColumn(),
-            console=Console(stderr=True),
+            console=Console(stderr=True, theme=Theme({"progress.elapsed": "none", "progress.data.speed": "none"})),
         )
         self._progress.start()
         return self
@@ -297,8 +304,10 @@ class TerminalReporter:
 
         bar = self._progress.add_task(escape(mask(name)), total=None)
         task = _Bar(self._progress, bar)
+        _logger.info("%s: started", name)
         try:
-            yield task
+            with diagnostics.timed(_logger, name):
+                yield task
         except BaseException:
             self._progress.update(bar, description=f"[red]{escape(mask(name))} failed[/red]")
             raise
@@ -312,13 +321,14 @@ class TerminalReporter:
         self._print(text, "")
 
     def warn(self, text: str) -> None:
-        self._print(f"warning: {text}", "yellow")
+        self._print(f"warning: {text}", "bold")  # yellow is unreadable on a light background
 
     def _print(self, text: str, style: str) -> None:
         from rich.console import Console  # noqa: PLC0415 - see __enter__
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
-        console.print(mask(text), style=style or None, markup=False, highlight=False)
+        diagnostics.remember(text)
+        console.print(printable_lines(mask(text)), soft_wrap=True, style=style or None, markup=False, highlight=False)
 
 
 class _Bar:

@@ -16,6 +16,10 @@ _MIN_LENGTH: Final = 4
 """Masking shorter values would blank out ordinary words."""
 
 _FIELD_NAME: Final = re.compile(r"[a-z_]+")
+_CREDENTIAL: Final = re.compile(
+    r"""(://[^\s/:@"]*:)[^\s/"]+(?=@)|((?:password|passphrase|token|secret|api_?key)=|bearer )[^\s&"']+""",
+    re.IGNORECASE,
+)
 
 _secrets: set[str] = set()
 
@@ -36,6 +40,11 @@ def mask(text: str) -> str:
     for secret in sorted(_secrets, key=len, reverse=True):
         text = text.replace(secret, _MASK)
     return text
+
+
+def mask_credentials(text: str) -> str:
+    """Mask the registered secrets, and any other text that has the form of a password or token."""
+    return _CREDENTIAL.sub(rf"\1\2{_MASK}", mask(text))
 
 
 def mask_document(document: Any) -> Any:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import textwrap
 from html import escape
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+
+_MIN_WRAPPED_COLUMN = 24
 
 
 def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -16,6 +20,27 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
         for row in [headings, *rows]
     ]
+
+
+def fit_table(headings: Sequence[str], rows: Sequence[Sequence[str]], width: int) -> list[str]:
+    """Return a table that fits ``width``: wrap its last column, or else give each cell its own line."""
+    lines = format_table(headings, rows)
+    if not rows or max(map(len, lines)) <= width:
+        return lines
+    indent = sum(max(len(row[column]) for row in [headings, *rows]) + 2 for column in range(len(headings) - 1))
+    if width - indent >= _MIN_WRAPPED_COLUMN:
+        return [part for line in lines for part in wrap_line(line, width, indent)]
+    lines = []
+    for first, *cells in rows:
+        labeled = zip(headings[1:], cells, strict=True)
+        lines += [first, *(f"  {label.lower()}: {cell}" if label else f"  {cell}" for label, cell in labeled if cell)]
+    return [part for line in lines for part in wrap_line(line, width, 4)]
+
+
+def wrap_line(line: str, width: int, indent: int) -> list[str]:
+    """Wrap a line at spaces only, so that names and paths can be copied. Indent the continuation lines."""
+    parts = textwrap.wrap(line, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
+    return parts or [""]
 
 
 def printable_lines(text: str) -> str:

@@ -29,6 +29,11 @@ _MAX_FILE_BYTES = 1024 * 1024
 _EXPECTED = {
     "extra_forbidden": "unknown key; expected one of the documented keys",
     "missing": "missing; this key is required",
+    "dict_type": "expected keys with values, as in {KEY: VALUE}",
+    "model_attributes_type": "expected keys with values, as in {KEY: VALUE}",
+    "list_type": "expected a list, as in [A, B] or lines that start with -",
+    "tuple_type": "expected a list, as in [A, B] or lines that start with -",
+    "path_type": "expected the path of a file",
 }
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -143,6 +148,8 @@ def _format_errors(
         expected = _EXPECTED.get(detail["type"]) or _as_expectation(detail["msg"])
         if detail["type"] == "extra_forbidden" and (allowed := _allowed_keys(schema, location[:-1])):
             expected = f"unknown key; expected one of {', '.join(allowed)}"
+        if detail["type"] == "model_type":
+            expected = f"{_EXPECTED['dict_type']}; the keys are {', '.join(_allowed_keys(schema, location))}"
         if detail["type"].startswith("union_tag_"):
             # The union's discriminator is missing or has an unknown value.
             location.append(detail["ctx"]["discriminator"].strip("'"))
@@ -151,7 +158,7 @@ def _format_errors(
                 expected = f"expected one of {detail['ctx']['expected_tags'].replace(chr(39), '')}"
         line, column, key = _position(document, location, kind.tags)
         messages.append(f"{path}:{line}:{column}: {key or 'document'}: {expected}")
-    return messages
+    return list(dict.fromkeys(messages))
 
 
 def _allowed_keys(root: dict[str, Any], location: list[Any]) -> list[str]:
@@ -189,7 +196,7 @@ def _schema_variants(schema: dict[str, Any], root: dict[str, Any]) -> list[dict[
 
 
 def _as_expectation(message: str) -> str:
-    message = message.removeprefix("Value error, ")
+    message = message.removeprefix("Value error, ").replace("Input should be", "expected")
     return message if message.startswith("expected") else f"expected: {message[0].lower()}{message[1:]}"
 
 

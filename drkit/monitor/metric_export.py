@@ -75,6 +75,15 @@ def render_metrics(assessment: StatusAssessment) -> str:
     return exposition.generate_latest(status_registry(lambda: assessment)).decode()
 
 
+def metrics_as_json(assessment: StatusAssessment) -> list[dict[str, object]]:
+    """Return the name, labels and value of each sample."""
+    return [
+        {"name": sample.name, "labels": sample.labels, "value": sample.value}
+        for family in status_registry(lambda: assessment).collect()
+        for sample in family.samples
+    ]
+
+
 def write_textfile(assessment: StatusAssessment, path: Path) -> None:
     """Atomically write a world-readable file for node_exporter's textfile collector.
 

@@ -148,7 +148,7 @@ FAMILIES: dict[str, MetricFamily] = {
         MetricFamily(
             "drkit_escrow_timestamp_seconds", "Unix time at which the escrow bundle was exported; 0 if never."
         ),
-        MetricFamily("drkit_escrow_outdated", "Whether keys are newer than the escrow bundle (1 or 0)."),
+        MetricFamily("drkit_escrow_outdated", "Whether the escrow bundle is missing current keys (1 or 0)."),
         MetricFamily("drkit_left_out", "Number of items omitted because of the cardinality limit.", ("what",)),
     )
 }
@@ -191,7 +191,7 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
         yield from _job_samples(job)
     if facts.escrow is not None:
         yield MetricSample("drkit_escrow_timestamp_seconds", _parse_timestamp(facts.escrow.made) or 0)
-        yield MetricSample("drkit_escrow_outdated", bool(facts.escrow.newer))
+        yield MetricSample("drkit_escrow_outdated", bool(facts.escrow.newer or facts.escrow.missing))
     collections: dict[str, Collection[object]] = {
         "sources": sources,
         "restores": facts.restores,

@@ -238,7 +238,8 @@ def _group_by_record_type(addresses: Iterable[str]) -> list[tuple[str, tuple[str
 
 def _run_dns_command(argv: Sequence[str]) -> None:
     try:
-        result = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ)  # may need the user's credentials
+        # The command may need the user's credentials.
+        result = process.run(argv, deadline=_COMMAND_SECONDS, env=os.environ, log_arguments=False)
     except (OSError, DeadlineExceeded) as error:
         raise RestoreFailed(f"{argv[0]}: {error}") from error
     if result.status != 0:

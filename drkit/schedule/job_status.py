@@ -8,7 +8,7 @@ from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.progress import TextLog
 from drkit.monitor.notify.job_events import BACKUP, JobHealth
-from drkit.monitor.status.status_facts import JobFacts
+from drkit.monitor.status.status_facts import JobFacts, SchedulerFacts
 from drkit.points import age_limits
 from drkit.schedule import job_records
 from drkit.schedule.job_records import JobStore, lock_name
@@ -39,6 +39,14 @@ def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts,
         for job in configured
         if job.name in by_name
     )
+
+
+def read_scheduler_facts(config: Config) -> SchedulerFacts:
+    """Return whether anything will take the next backup."""
+    in_cluster = bool(config.cronjobs.model_dump(exclude_defaults=True)) or config.cluster.kubeconfig == "in-cluster"
+    running = state.lock_holder(lock_name(config.cluster.name)) is not None
+    external = config.schedule.external or (in_cluster and not running)
+    return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
 
 
 def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler_running: bool) -> JobFacts:

@@ -69,30 +69,32 @@ class ScheduledJob:
         return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
 
 
-def configured_jobs(config: Config, file: Path) -> tuple[ScheduledJob, ...]:
+def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tuple[ScheduledJob, ...]:
     """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
 
     Args:
         file: the absolute path of the configuration, which is passed to each command.
+        in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
     """
-    return (*_backup_jobs(config, file), *_maintenance_jobs(config, file), *_check_jobs(config, file))
+    return (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
 
 
 def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
-    """Return a job by name. ``backup`` backs up everything on the schedule of the ``cluster`` vault."""
+    """Return a job by name. ``backup`` backs up everything on the cluster's schedule, or else the databases'."""
     if name == BACKUP:
-        cluster_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/cluster"), None)
+        group = "databases" if config.unused_vaults else "cluster"
+        main_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/{group}"), None)
         all_vaults = frozenset(map(str, config.vaults))
-        return cluster_backup and replace(
-            cluster_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults
+        return main_backup and replace(
+            main_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults
         )
     return next((job for job in configured_jobs(config, file) if job.name == name), None)
 
 
-def _backup_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+def _backup_jobs(config: Config, file: Path, *, in_pods: bool = False) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     for vault, settings in config.vaults.items():
-        if settings.schedule is not None:
+        if settings.schedule is not None and (in_pods or vault not in config.unused_vaults):
             times = CronSchedule(settings.schedule, schedule.time_zone)
             arguments = ("backup", vault, *_common_options(file))
             uses = frozenset(config.vaults_for_group(vault))

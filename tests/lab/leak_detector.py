@@ -62,7 +62,7 @@ class LeakDetector:
 
     def run(self, *words: str, expect: int = 0) -> CommandResult:
         """Run a drkit command while monitoring its processes and temporary files."""
-        child = self.site.start(*words)
+        child = self.site.start("--debug", *words)
         done = threading.Event()
         with ThreadPoolExecutor(1) as pool:
             monitor = pool.submit(self._monitor, child.pid, done)

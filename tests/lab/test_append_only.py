@@ -172,8 +172,8 @@ def test_accepted_loss_no_longer_stops_prune(scene: AppendOnlySite) -> None:
     (archive,) = [name for name in scene.archives(second) if "database" in name]
     scene.delete(archive)
     assert f"{archive} is missing" in scene.assert_prune_refuses()
-    scene.site.run("prune", "--accept-vanished", first, expect=15)
-    assert archive in scene.site.run("prune", "--accept-vanished", second).err
+    scene.site.run("prune", "--accept-missing", first, expect=15)
+    assert archive in scene.site.run("prune", "--accept-missing", second).err
     scene.site.run("prune")
     (damaged,) = [point for point in scene.site.points() if point["id"] == second]
     assert damaged["missing"] == ["database/shop"]

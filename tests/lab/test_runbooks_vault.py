@@ -69,3 +69,11 @@ def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
         with site.connect("postgres") as server:
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))
             server.execute("drop role bare")
+
+
+def test_external_database_is_restored_without_kubectl(site: Site, small: str, absent: Callable[..., str]) -> None:
+    page = pages()["damaged-external-database"]
+    site.write({"shop": small}, more=page.settings[0])
+    site.environment["SPARE_DSN"] = site.postgres.address(absent())
+    site.run("backup")
+    assert "all fingerprints match" in site.run_runbook(page)[0].out

@@ -84,5 +84,5 @@ def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
     _drain(people)
     result = site.run("schedule", "once", BACKUP)
     logs = [json.loads(line) for line in result.err.splitlines()]
-    assert [line["event"]["outcome"] for line in logs if "event" in line] == ["cut-short", "done"]
+    assert [line["event"]["outcome"] for line in logs if "event" in line] == ["crashed", "done"]
     assert _drain(people) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]

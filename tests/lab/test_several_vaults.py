@@ -65,6 +65,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     assert {entry["point"] for entry in plan["draws_on"]} == {newest["id"]}
     status = site.run("status", "--json").json()
     assert status["verdict"] == "at risk"
+    assert any("offsite" in reason and "own disk" not in reason for reason in status["why"])
     assert any(f"{newest['id']} is incomplete in vault offsite" in finding["text"] for finding in status["findings"])
 
 

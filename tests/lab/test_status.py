@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 
 IDENTITY = pyrage.x25519.Identity.generate()
-ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}'
+ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'
+OFFSITE = ", offsite: true"
 NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
 
 
@@ -45,6 +46,11 @@ def _drain_messages(receiver: Sink) -> list[tuple[str, str]]:
     return [(message["type"], f"{message['title']}\n{message['message']}") for message in messages]
 
 
+def _export_and_move(site: Site, *, expect: int = 0) -> None:
+    site.run("keys", "export", "--to", "b.age", expect=expect)
+    (site.path / "b.age").rename(site.path / "moved.age")
+
+
 def _sample_value(text: str, name: str, **labels: str) -> float:
     [value] = [
         sample.value
@@ -57,7 +63,7 @@ def _sample_value(text: str, name: str, **labels: str) -> float:
 
 def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, small: str, people: Sink) -> None:
     site.environment["NOTIFY_URL"] = f"json://{people.address}/"
-    site.write({"shop": small}, more=NOTIFY)
+    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
     page = site.path / "status.html"
 
     assert "repository" in site.run("status", "--html", str(page), expect=10).err
@@ -76,7 +82,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, sma
 
     site.run("verify", "--deep")
     assert site.run("status").out.splitlines()[0].endswith("AT RISK: there is no escrow bundle: " + NO_ESCROW)
-    site.run("keys", "export", "--to", "b.age")
+    _export_and_move(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()
     assert (status["verdict"], status["why"]) == ("safe", [])
@@ -102,20 +108,26 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, sma
 
 
 def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small: str, people: Sink) -> None:
-    site.write({"shop": small}, more=ESCROW)
+    site.write({"shop": small}, vault=OFFSITE, more=ESCROW)
     site.run("backup")
     site.run("verify", "--deep")
     site.run("keys", "export", "--to", "b.age")
+    assert site.run("status", "--json").json()["why"] == ["the escrow bundle is on the same disk as the keys"]
+    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
+    _export_and_move(site, expect=3)
+    assert site.run("status", "--json").json()["why"] == ["the escrow bundle is missing notify.urls.0"]
+    site.write({"shop": small}, vault=OFFSITE, more=ESCROW)
+    _export_and_move(site)
     site.environment["NOTIFY_URL"] = f"json://{people.address}/"
-    site.write({"shop": small}, more=f"{ESCROW}\nschedule: {{prune: null}}")
+    site.write({"shop": small}, vault=OFFSITE, more=ESCROW.replace("external:", "prune: null, external:"))
     assert site.run("status", "--json").json()["verdict"] == "safe"
-    site.write({"shop": small}, more=NOTIFY)
+    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
     site.run("keys", "rotate", "signing-key")
     [reason] = site.run("status", "--json").json()["why"]
     assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
-    site.run("keys", "export", "--to", "b.age")
+    _export_and_move(site)
     assert site.run("status", "--json").json()["verdict"] == "safe"
-    with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "b.age").read_bytes(), [IDENTITY]))) as bundle:
+    with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
         file = bundle.extractfile("keys/notify.urls.0")
         assert file is not None
         assert file.read().decode() == f"json://{people.address}/\n"
@@ -123,7 +135,7 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small: str,
 
 def test_rejected_test_notification_fails_without_leaking_the_url(site: Site, small: str, people: Sink) -> None:
     site.environment["NOTIFY_URL"] = f"json://{people.address}/token-0123456789abcdef"
-    site.write({"shop": small}, more=NOTIFY)
+    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
     people.status = 403
     refused = site.run("notify", "--test", expect=1)
     assert "notify.urls.0" in refused.err

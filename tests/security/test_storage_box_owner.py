@@ -135,7 +135,7 @@ def scene(original: Scene, absent: Callable[..., str]) -> Scene:
 def verdicts(site: Site, *arguments: str, expect: int) -> dict[str, bool]:
     """Run ``drkit verify``; return for each thing that it checked whether it is intact."""
     ran = site.run("verify", "--json", *arguments, expect=expect)
-    assert "Traceback" not in ran.out + ran.err
+    assert "unexpected error" not in ran.out + ran.err
     return {item["what"]: not item["wrong"] for item in ran.json()["looked_at"]}
 
 
@@ -193,7 +193,7 @@ def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(scene: Scene) -> N
     scene.content(scene.older).flip_bit()
     scene.site.run("schedule", "once", "verify", expect=13)
     assert any(scene.older["id"] in why for why in scene.site.run("status", "--json").json()["why"])
-    assert "2 of 4 archives" in scene.machine("laptop").run("status").out
+    assert "2 of 4 archives" in scene.machine("laptop").run("status", "--verbose").out
 
 
 def test_one_damaged_descriptor_hides_no_other_point(scene: Scene) -> None:

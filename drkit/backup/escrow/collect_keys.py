@@ -189,7 +189,8 @@ class _Collector:
         try:
             info = vault.info()
         except NoRepository:
-            self.missing.append(MissingItem(f"vaults.{name}.borg-key", "there is no repository yet"))
+            if name not in self._config.unused_vaults:
+                self.missing.append(MissingItem(f"vaults.{name}.borg-key", "there is no repository yet"))
             return EscrowedVault(name, config.url)
         key = register_secret(vault.export_key())
         config_path: KeyPath = () if info.uses_repokey or name in self._config.shares else ("vaults", name, "key_file")

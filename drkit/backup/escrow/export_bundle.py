@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 MAX_PRINTED_LINES = 240
 """About four pages. A larger bundle is printed with its essential items only."""
 
+_NOT_NEEDED_TO_RESTORE = (".prune_key", ".prune_token", ".borg-key")
+"""Credentials for pruning belong on another machine, and a Borg key is missing only without a repository."""
 _HINT = "export a bundle and store it away from this machine: drkit keys export"
 
 
@@ -98,7 +100,9 @@ def export_escrow(config_file: Path, bundle_file: Path | None, printable: Path |
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
     items = bundle.fingerprint_items(config.cluster.name, encrypted.material.items)
-    write_export_record(config.cluster.name, ExportRecord(created, str(written), encrypted.sha256, items))
+    needed = tuple(item.name for item in material.missing if not item.name.endswith(_NOT_NEEDED_TO_RESTORE))
+    record = ExportRecord(created, str(written and written.absolute()), encrypted.sha256, items, needed)
+    write_export_record(config.cluster.name, record)
     recipients, missing = tuple(config.escrow.recipients), encrypted.material.missing
     return EscrowExport(bundle_file, printable, encrypted.sha256, recipients, encrypted.material.items, missing)
 
@@ -136,6 +140,8 @@ class ExportRecord:
     file: str
     sha256: str
     items: Mapping[str, str]
+    missing: tuple[str, ...] = ()
+    """The secrets that a restore may need and that could not be included."""
 
 
 def _record_path(cluster: str) -> Path:
@@ -152,7 +158,8 @@ def read_export_record(cluster: str) -> ExportRecord | None:
     try:
         document: Any = json.loads(_record_path(cluster).read_text(encoding="utf-8"))
         items = {str(name): str(fingerprint) for name, fingerprint in document["items"].items()}
-        return ExportRecord(str(document["made"]), str(document["file"]), str(document["sha256"]), items)
+        missing = tuple(map(str, document.get("missing", ())))
+        return ExportRecord(str(document["made"]), str(document["file"]), str(document["sha256"]), items, missing)
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return None
 
@@ -192,7 +199,7 @@ class EscrowComparison:
     @property
     def ok(self) -> bool:
         """Whether an up-to-date escrow exists."""
-        return self.last is not None and not self.differences
+        return self.last is not None and not self.differences and not self.last.missing
 
     @property
     def message(self) -> str:
@@ -200,6 +207,8 @@ class EscrowComparison:
             return "no escrow: if this machine is lost, so are the keys to the backups"
         if self.differences:
             return f"the escrow of {self.last.made} is older than the keys: {'; '.join(self.differences)}"
+        if self.last.missing:
+            return f"the escrow of {self.last.made} is missing {', '.join(self.last.missing)}"
         return f"exported {self.last.made}, and nothing has changed since"
 
     @property

@@ -17,7 +17,8 @@ from drkit.backup.verify.deep_verification import (
 )
 from drkit.backup.verify.results import VerifyResult, VerifyResults
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import DrkitError, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.config.sections import DATABASES
+from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, catalog, signing
 from drkit.points.archive_reader import discard, stream_archive
@@ -97,6 +98,7 @@ class VerifyRun:
         for point in catalogue.points:
             self._check_descriptor(point)
         self._check_missing_archives(catalogue)
+        self._checked = [name for name in self._checked if not self._is_unused(name, catalogue)]
         for name in self._checked:
             with self._reporter.task(f"borg check of vault {name}"), self._collect_or_skip(f"vault {name}"):
                 try:
@@ -106,6 +108,23 @@ class VerifyRun:
                     raise
         if not (catalogue.points or self.findings.problems or self.access_errors):
             raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
+
+    def _is_unused(self, vault: str, catalogue: Catalog) -> bool:
+        """Return whether a vault has no repository, and neither the configuration nor a point expects one."""
+        config = self._config
+        optional = vault == DATABASES and config.cluster.kubeconfig is not None and not config.databases
+        if not (optional or vault in config.unused_vaults) or vault in self._suspect:
+            return False
+        if any(source.vault == vault for point in catalogue.points for source in point.summary.sources):
+            return False
+        try:
+            self._vaults[vault].archives()
+        except NoRepository:
+            self._reporter.note(f"vault {vault}: skipped, it has no repository and no known source")
+            return True
+        except DrkitError:
+            pass  # the check of the vault reports it
+        return False
 
     def _check_missing_archives(self, catalogue: Catalog) -> None:
         """Report missing archives that only this machine's records or another vault know of.

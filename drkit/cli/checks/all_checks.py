@@ -85,6 +85,8 @@ def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Check
     """Return the cluster checks, or a result that explains why there are none."""
     if config.cluster.kubeconfig is None and not config.cluster.servers:
         message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
+        if config.databases:
+            return [], [CheckResult("cluster", ok=True, said=message, skipped=True)]
         return [], [CheckResult("cluster", ok=True, said=message, hint="add cluster: {kubeconfig: …}", warning=True)]
     from drkit.cli.checks import cluster_checks
 

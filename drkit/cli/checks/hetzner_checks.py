@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.cli.checks.runner import CheckNote, CheckSpec
+from drkit.common import diagnostics
 from drkit.common.config import secrets
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
 from drkit.common.progress import PlainReporter
@@ -254,8 +256,9 @@ def _check_token(config: Config, secret: Secret, section: str, needs_write: bool
         poll_max_retries=0,
     )
     try:
-        servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
-        may_write = _has_write_access(client)
+        with diagnostics.timed(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
+            servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
+            may_write = _has_write_access(client)
     except hcloud.APIException as error:
         raise PreflightFailed(
             f"{section}: Hetzner's API rejected the token: {error.message} ({error.code})",

@@ -22,16 +22,18 @@ from drkit.cli.setup.discover import (
     DiscoveredNode,
 )
 from drkit.common import process, state
-from drkit.common.config.sections import GROUPS
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.common.text_format import printable
+from drkit.points.archive_names import slug
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from drkit.cli.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin
 
+
+SCHEMA_FILE = "drkit.schema.json"
 
 _MAX_NAME_LENGTH = 63
 _COMMENT_COLUMN = 56
@@ -53,11 +55,10 @@ def render_config(discovery: DiscoveredCluster) -> str:
     sections = (
         _header(discovery),
         _cluster_section(discovery),
-        _vaults_section(discovery.vault),
+        _vaults_section(discovery),
         _signing_section(),
         _databases_section(discovery),
-        _health_section(discovery.pages),
-        _drills_section(discovery),
+        *(() if discovery.database else (_health_section(discovery.pages), _drills_section(discovery))),
         _escrow_section(),
         _notify_section(),
         _metrics_section(),
@@ -79,6 +80,7 @@ def _flow_list(names: Iterable[object]) -> str:
 
 
 def _header(discovery: DiscoveredCluster) -> Iterator[str]:
+    yield f"# yaml-language-server: $schema={SCHEMA_FILE}"
     yield "# drkit configuration, written by `drkit init`. Test it with `drkit check`."
     yield "# Refer to secrets as {file: PATH} (relative to this file, mode 0600), {env: NAME} or {command: COMMAND}."
     if discovery.missing:
@@ -89,10 +91,12 @@ def _header(discovery: DiscoveredCluster) -> Iterator[str]:
 
 
 def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
-    yield _line("cluster:", "the cluster to back up")
+    yield _line("cluster:", "the name of this setup" if discovery.database else "the cluster to back up")
     yield _line(
         f"  name: {yaml_scalar(discovery.name[:_MAX_NAME_LENGTH] or 'k3s')}", "part of archive names: do not change it"
     )
+    if discovery.database:
+        return
     if discovery.kubeconfig is not None:
         yield _line(f"  kubeconfig: {yaml_scalar(discovery.kubeconfig)}", "permissions: drkit/cluster/rbac*.yaml")
     else:
@@ -124,11 +128,12 @@ def _format_node(machine: DiscoveredNode) -> str:
     return f"{{name: {yaml_scalar(machine.name)}, address: {yaml_scalar(machine.address)}}}"
 
 
-def _vaults_section(address: str) -> Iterator[str]:
+def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    address = discovery.vault
     remote = (address or PLACEHOLDER_VAULT_URL).startswith("ssh://")
     yield _line("vaults:", "where backups are stored")
     if not address:
-        yield "  # CHANGE the two addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
+        yield "  # CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
     yield "  # Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
     yield "  # Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
     if remote:
@@ -136,23 +141,37 @@ def _vaults_section(address: str) -> Iterator[str]:
         yield '  #   restrict,command="borg-1.4 serve --append-only --restrict-to-repository PATH" PUBLIC_KEY'
         yield "  # Do not use install-ssh-key: its block ---- BEGIN SSH2 PUBLIC KEY ---- lets the key delete all"
         yield "  # backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
-    for name, contents, schedule in (
-        ("cluster", "datastore, servers' files, objects, topology", "0 3 * * *"),
-        ("databases", "PostgreSQL", "0 */6 * * *"),
-    ):
-        base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
-        yield _line(f"  {name}:", contents)
-        yield _line(f"    url: {yaml_scalar(f'{base}/{name}')}", "a Borg repository; the first backup creates it")
-        yield _line(f"    passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}", "decrypts the repository")
-        yield _line("    keep: {daily: 7, weekly: 4}", "how many recovery points `drkit prune` keeps")
-        yield _line(f'    schedule: "{schedule}"', "backup times for `drkit schedule run`, in UTC")
-        if remote:
-            login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
-            yield _line(f"    ssh: {{{login}}}", "an append-only key for this vault")
-            yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
-            yield _disabled(
-                "    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan"
-            )
+    base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
+    cluster = _vault_settings(base, "cluster", "0 3 * * *")
+    if discovery.kubeconfig is not None or discovery.machines:
+        yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", cluster, remote=remote)
+    elif not discovery.database:
+        yield _disabled(f"  cluster: {{{', '.join(cluster)}}}", "needed once you set cluster.kubeconfig")
+    yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases", "0 */6 * * *"), remote=remote)
+
+
+def _vault_settings(base: str, name: str, schedule: str) -> dict[str, str]:
+    """Return each setting of a vault with its comment."""
+    settings = {
+        f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
+        f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
+        "keep: {daily: 7, weekly: 4}": "how many recovery points `drkit prune` keeps",
+        f'schedule: "{schedule}"': "backup times for `drkit schedule run`, in UTC",
+    }
+    if base.startswith("ssh://"):
+        login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
+        settings[f"ssh: {{{login}}}"] = "an append-only key for this vault"
+    return settings
+
+
+def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: bool) -> Iterator[str]:
+    yield _line(f"  {name}:", contents)
+    yield from (_line(f"    {setting}", comment) for setting, comment in settings.items())
+    if remote:
+        yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
+        yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan")
+    else:
+        yield _disabled("    offsite: true", "only if this directory is not on a machine that is backed up")
 
 
 def _signing_section() -> Iterator[str]:
@@ -165,15 +184,23 @@ def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
     for cluster in discovery.postgres:
         description = f"{cluster.name}: {', '.join(cluster.databases)}" if cluster.databases else cluster.name
         yield yaml_comment(f"- {description}")
-    yield _line("databases: []", "other databases and options; replace [] with entries such as:")
+    yield _line("databases:", "databases outside the cluster, and options for those inside")
+    if discovery.database:
+        entry = f"name: {yaml_scalar(discovery.database)}, dsn: {{file: {yaml_scalar(dsn_file(discovery.database))}}}"
+        yield _line(f"  - {{{entry}}}", "the file has the connection string")
     yield _disabled("  - {name: billing, dsn: {env: BILLING_DSN}}", "any PostgreSQL by its connection string")
-    yield _disabled("  - {cnpg: postgres/main-db, read_from: replica}", "add databases: [a, b] to select a subset")
+    if not discovery.database:
+        yield _disabled("  - {cnpg: postgres/main-db, read_from: replica}", "add databases: [a, b] to select a subset")
+
+
+def dsn_file(database: str) -> str:
+    """Return the name of the file with a database's connection string."""
+    return f"{slug(database)}.dsn"
 
 
 def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
     ordered = sorted(probes, key=lambda probe: not probe.answers)
-    healthy = [probe for probe in ordered if probe.answers]
-    yield _line("health:" if healthy else "health: []", "URLs that must respond after a restore and during drills")
+    yield _line("health:", "URLs that must respond after a restore and during drills")
     for probe in ordered:
         entry = f"  - {{url: {yaml_scalar(probe.url)}}}"
         if probe.answers:
@@ -231,15 +258,18 @@ def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
     """Yield the restore targets. Nodes have no addresses, because a restore replaces them."""
     servers = [node.name for node in discovery.machines if node.is_server]
     agents = [node.name for node in discovery.machines if not node.is_server]
+    yield _line("clusters:", "restore targets: clusters, or single databases")
+    entry = f"{{name: {yaml_scalar(discovery.database or 'billing')}, dsn: {{env: SPARE_DSN}}}}"
+    yield _disabled(f"  spare: {{databases: [{entry}]}}", "a new or empty database: `drkit restore --to spare`")
+    if discovery.database:
+        return
     if discovery.project is None or not servers:
-        yield _line("clusters: {}", "restore targets; replace {} with entries such as:")
         yield _disabled("  new-cluster:", "any name: `drkit restore --to new-cluster`")
         yield _disabled("    provider: ssh", "existing hosts; `hetzner` creates them and needs a token")
         yield _disabled("    servers: [{name: k3s-1, address: 198.51.100.1}]", "control plane nodes")
         yield _disabled("    agents: []", "worker nodes")
         return
-    yield _line("clusters:", "restore targets: `drkit restore --to new-cluster`")
-    yield _line("  new-cluster:", "any name")
+    yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
     yield from _hetzner_target(discovery.project, servers, agents)
     if not discovery.login.key:
         yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new servers")
@@ -322,18 +352,18 @@ def file_exists_error(path: Path) -> UsageError:
     return UsageError(f"{path} already exists", "choose another file with --to, or overwrite it with --force")
 
 
-def make_credentials(directory: Path, url: str) -> dict[Path, bool]:
+def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
     """Create a passphrase for each vault below ``url`` and, for remote vaults, SSH keys and their authorized_keys.
 
     Returns:
         Each file, and whether it was created. Existing credentials are kept.
     """
-    passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in GROUPS]
+    passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in vaults]
     files = {path: make_passphrase(path) for path in passphrases}
     if not url.startswith("ssh://"):
         return files
     lines = []
-    for vault in GROUPS:
+    for vault in vaults:
         key = directory / SSH_KEY_FILE.format(vault=vault)
         files[key] = not key.exists()
         if files[key]:

@@ -133,6 +133,8 @@ class DiscoveredCluster:
     project: DiscoveredProject | None = None
     vault: str = ""
     missing: tuple[FailedLookup, ...] = ()
+    database: str = ""
+    """The name of the only database, in a setup without a cluster."""
 
 
 @dataclass(frozen=True)

@@ -67,6 +67,8 @@ class ScheduleConfig(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
+    external: bool = False
+    """Tells ``drkit status`` that cron or another machine runs the jobs."""
     time_zone: Zone = "UTC"
     """Applies to all schedules, including those of the vaults."""
     limit: Seconds = Field(default=12 * 3600.0, gt=0)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",
     "cluster, vaults and databases",
-    hint="see the README for the format, or run drkit init for a commented example",
+    hint="drkit init --schema lists all keys; drkit init --to example.yaml --no-input writes a commented example",
     not_found_hint="specify the file with --config",
     tags=UNION_TAGS,
 )

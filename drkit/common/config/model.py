@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import Field, PrivateAttr, model_validator
 
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
+_COLLECTIONS = ("databases", "volumes", "patches", "health", "clusters")
 
 
 class Config(Model):
@@ -90,6 +91,29 @@ class Config(Model):
         copy._shares = dict(parents)  # noqa: SLF001 - a new instance of this class
         return copy
 
+    @property
+    def unused_vaults(self) -> frozenset[str]:
+        """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere."""
+        has_cluster = self.cluster.kubeconfig is not None or self.cluster.servers or self.volumes
+        has_cluster = has_cluster or not all(isinstance(database, DsnDatabase) for database in self.databases)
+        if has_cluster or not self.databases or CLUSTER in self._referenced_vaults(DATABASES):
+            return frozenset()
+        return frozenset({CLUSTER})
+
+    @property
+    def unscheduled_vaults(self) -> tuple[str, ...]:
+        """The default vaults that are in use but have no backup schedule."""
+        used = {CLUSTER, DATABASES} - self.unused_vaults
+        return tuple(name for name, vault in self.vaults.items() if vault.schedule is None and name in used)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_empty_sections(cls, value: Any) -> Any:
+        """Accept a section whose entries are all commented out, which YAML reads as null."""
+        if not isinstance(value, dict):
+            return value
+        return {key: item for key, item in value.items() if item is not None or key not in _COLLECTIONS}
+
     @model_validator(mode="after")
     def _require_unique_names(self) -> Self:
         names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
@@ -140,3 +164,14 @@ class Config(Model):
             return [*self.cluster.vaults, *(name for entry in self.volumes for name in entry.vaults)]
         # Discovered databases without an entry go to the default vault.
         return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]
+
+
+def config_schema() -> dict[str, Any]:
+    """Return the JSON schema of ``drkit.yaml`` for editors, including the short forms that validators expand."""
+    schema = Config.model_json_schema()
+    for key in _COLLECTIONS:
+        schema["properties"][key]["type"] = [schema["properties"][key]["type"], "null"]
+    for definition in schema["$defs"].values():
+        if definition.get("required") == ["cron"]:
+            definition["type"] = ["object", "string"]
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "drkit.yaml"}

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 ENVIRONMENT_FILE = "/etc/drkit/environment"
 """The file from which the systemd service reads its environment variables."""
 _COMMAND_DEADLINE = 60.0
+_RESTORE_COPY_HINT = (
+    "restore your copy of the passphrase, or open your escrow bundle with drkit keys open: a new passphrase does not "
+    "open existing backups. Only before the first backup, choose a random one (file mode 0600)"
+)
 
 SHARED_CREDENTIALS_HINT = (
     "give each vault its own SSH key and passphrase; for an existing vault, copy the passphrase to a new file, "
@@ -55,7 +59,10 @@ def fetch(secret: Secret, name: str) -> str:
         )
     value = value.rstrip("\r\n")
     if not value:
-        raise ConfigurationError(f"{name}: {origin} is empty; expected a secret")
+        raise ConfigurationError(
+            f"{name}: {origin} is empty; expected a secret",
+            _RESTORE_COPY_HINT if name.endswith("passphrase") else "",
+        )
     return register_secret(value)
 
 
@@ -64,9 +71,10 @@ def _from_file(secret: Secret, name: str) -> str:
     try:
         return secret.file.read_text(encoding="utf-8")
     except FileNotFoundError as error:
-        raise ConfigurationError(
-            f"{name}: {secret.file} does not exist", "write the secret into that file, mode 0600"
-        ) from error
+        hint = "write the secret into that file, mode 0600"
+        if name.endswith("passphrase"):
+            hint = _RESTORE_COPY_HINT
+        raise ConfigurationError(f"{name}: {secret.file} does not exist", hint) from error
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigurationError(f"{name}: {secret.file} cannot be read: {error}") from None
 
@@ -81,7 +89,7 @@ def _from_command(secret: Secret, name: str) -> str:
         raise ConfigurationError(f"{name}: the command is empty")
     try:
         # The user's command may depend on any environment variable.
-        result = process.run(argv, deadline=_COMMAND_DEADLINE, env=os.environ)
+        result = process.run(argv, deadline=_COMMAND_DEADLINE, env=os.environ, log_arguments=False)
     except (OSError, process.DeadlineExceeded) as error:
         raise ConfigurationError(f"{name}: the command {argv[0]} failed: {error}") from None
     if result.status != 0:

@@ -115,6 +115,8 @@ class VaultConfig(Model):
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
+    offsite: bool = False
+    """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
     schedule: Cron | None = None
     keep: RetentionPolicy = RetentionPolicy()
     read_every: Seconds = Field(default=30 * 86400.0, gt=0)

@@ -109,8 +109,8 @@ def _format_time_of_day(minutes: int) -> str:
     return f"{minutes // 60:02}:{minutes % 60:02}"
 
 
-Seconds = Annotated[float, BeforeValidator(parse_duration)]
-DayHours = Annotated[DailyWindow, BeforeValidator(parse_daily_window)]
+Seconds = Annotated[float, BeforeValidator(parse_duration, json_schema_input_type=float | str)]
+DayHours = Annotated[DailyWindow, BeforeValidator(parse_daily_window, json_schema_input_type=str)]
 
 
 def validate_cron(text: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.common.text_format import format_duration, format_table, printable
+from drkit.common.text_format import first_lines, format_duration, format_table, printable
 from drkit.drill.report import wording
 from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import ProbeSeries, Verdict, WriteSummary
 
 
+_SUMMARY_REMARKS = 3
 _PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99", "PREDICTED")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
 
@@ -80,6 +81,30 @@ def _suite_headline(suite: SuiteResult) -> str:
     drills = len(suite.verdicts) + len(suite.not_run)
     size = f"{drills} {'drill' if drills == 1 else 'drills'}"
     return printable(f"{suite.outcome}: suite {suite.name}, {size}{': ' if tallies else ''}{', '.join(tallies)}")
+
+
+def render_verdict_summary(verdict: Verdict) -> list[str]:
+    """Return a report for one screen: the verdict, each probe's outage against its window, and the main cause."""
+    remarks = [f"because {printable(reason)}" for reason in _more_reasons(verdict)]
+    return [
+        wording.verdict_headline(verdict),
+        printable(f"drill {verdict.run} on {verdict.cluster}"),
+        "",
+        *format_table(_PROBE_HEADINGS[:4], [_probe_row(series)[:4] for series in verdict.series]),
+        "",
+        *_main_cause(verdict),
+        *first_lines([*remarks, *_note_lines(verdict.notes)], _SUMMARY_REMARKS),
+    ]
+
+
+def _main_cause(verdict: Verdict) -> Iterator[str]:
+    """Yield the longest part of the outage that did worst against its window."""
+    down = [series for series in verdict.series if series.outages]
+    worst = max(down, key=lambda series: (series.beyond is not None, series.beyond, series.longest), default=None)
+    if worst is not None and (outage := wording.longest_outage(worst)):
+        part = max(outage.parts, key=lambda part: part.seconds, default=None)
+        cause = "not explained" if part is None else f"{part.name}, {part.seconds:.1f} s: {part.why}".removesuffix(": ")
+        yield printable(f"main cause for {wording.series_label(worst)}: {cause}")
 
 
 def render_verdict(verdict: Verdict) -> list[str]:

@@ -38,7 +38,7 @@ class JobOutcome(StrEnum):
     """Terminated at its time limit."""
     INTERRUPTED = "interrupted"
     """The scheduler was stopped. The run cleaned up and is repeated when the scheduler restarts."""
-    CRASHED = "cut-short"
+    CRASHED = "crashed"
     """The scheduler or the machine died during the run."""
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
     from datetime import datetime
 
-    from drkit.monitor.status.status_facts import JobFacts, PointFacts, StatusFacts
+    from drkit.monitor.status.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
 
 
 SAFE, AT_RISK, WOULD_BE_LOST = "safe", "at risk", "would be lost"
@@ -133,6 +133,7 @@ def assess_status(facts: StatusFacts) -> StatusAssessment:
     findings += [*_check_deep_verification(facts, deep, unknown), *_check_local_records(facts)]
     findings += _check_unread_archives(facts)
     findings += _check_storage_boxes(facts)
+    findings += _check_setup(facts)
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
     findings.sort(key=lambda finding: order.index(finding.weight))
     verdict = findings[0].weight if findings and findings[0].weight != NOTE else SAFE
@@ -169,7 +170,7 @@ def _check_vaults(facts: StatusFacts) -> Iterator[StatusFinding]:
             job_succeeds = any(
                 job.name == f"backup/{vault.name}" and job.succeeded and not job.failing for job in facts.jobs
             )
-            weight = NOTE if job_succeeds else AT_RISK
+            weight = NOTE if job_succeeds or vault.name in facts.unused_vaults else AT_RISK
             yield StatusFinding(
                 f"vault/{vault.name}/empty", weight, text, "drkit backup; or remove the vault from drkit.yaml"
             )
@@ -315,12 +316,43 @@ def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
                 f"restore/{restore.target}", NOTE, text, f"drkit restore --to {restore.target} --resume"
             )
     if facts.escrow is not None:
-        if facts.escrow.made is None:
-            text = "there is no escrow bundle: if this machine is lost, the vaults cannot be decrypted"
-            yield StatusFinding("escrow", AT_RISK, text, "drkit keys export")
-        elif facts.escrow.newer:
-            text = f"the escrow bundle is older than {', '.join(facts.escrow.newer)}"
-            yield StatusFinding("escrow", AT_RISK, text, "drkit keys export")
+        yield from _check_escrow(facts.escrow)
+
+
+def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
+    hint = "drkit keys export"
+    if escrow.made is None:
+        text = "there is no escrow bundle: if this machine is lost, the vaults cannot be decrypted"
+    elif escrow.error:
+        text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
+    elif escrow.newer:
+        text = f"the escrow bundle is older than {', '.join(escrow.newer)}"
+    elif escrow.missing:
+        text, hint = (
+            f"the escrow bundle is missing {', '.join(escrow.missing)}",
+            "provide them, then: drkit keys export",
+        )
+    elif escrow.local_file:
+        text = "the escrow bundle is on the same disk as the keys"
+        hint = f"copy it off this machine, then delete {escrow.local_file}"
+    else:
+        return
+    yield StatusFinding("escrow", AT_RISK, text, hint)
+
+
+def _check_setup(facts: StatusFacts) -> Iterator[StatusFinding]:
+    """Report what makes even a fresh, verified backup unsafe."""
+    for name, location in facts.onsite_vaults.items():
+        hint = f"use a remote vault; on a dedicated backup machine, set vaults.{name}.offsite: true"
+        yield StatusFinding(f"onsite/{name}", AT_RISK, f"the vault {name} is on {location}", hint)
+    if facts.scheduler is None or facts.scheduler.external:
+        return
+    if not facts.scheduler.running:
+        hint = "install it: drkit schedule unit; if cron or another machine runs drkit, set schedule.external: true"
+        yield StatusFinding("scheduler", AT_RISK, "no scheduler is running on this machine", hint)
+    for name in facts.scheduler.unscheduled_vaults:
+        hint = f'set vaults.{name}.schedule, such as "0 3 * * *"'
+        yield StatusFinding(f"scheduler/{name}", AT_RISK, f"the vault {name} has no backup schedule", hint)
 
 
 def _check_job(now: datetime, job: JobFacts) -> Iterator[StatusFinding]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.escrow import export_bundle
@@ -16,6 +17,7 @@ from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.drill import history
 from drkit.drill.report import report_files
+from drkit.monitor.status.storage_location import find_onsite_vaults, is_beside_keys
 from drkit.points import age_limits, archive_names, shrinkage
 from drkit.points.catalog import build_catalog, open_descriptor
 from drkit.points.missing_archives import explain_missing_archives, find_missing_archives
@@ -25,13 +27,12 @@ from drkit.providers.hetzner import storage_box
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
-    from pathlib import Path
 
     from drkit.backup.verify.results import ReadCoverage
     from drkit.common.config.model import Config
     from drkit.drill.verdict import Verdict
     from drkit.points.catalog import Catalog, VaultListings
-    from drkit.points.descriptor import Descriptor, Shrinkage
+    from drkit.points.descriptor import Descriptor, Shrinkage, SourceEntry
     from drkit.points.missing_archives import ArchiveCheck, RecordedArchives
     from drkit.points.recoverability import Recoverability
     from drkit.points.signing import Verifier
@@ -142,6 +143,21 @@ class EscrowFacts:
 
     made: str | None
     newer: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    """The secrets that the export could not include."""
+    local_file: str = ""
+    """The bundle's path, while it is still on the same disk as the keys."""
+    error: str = ""
+    """Why the bundle could not be compared with the keys."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchedulerFacts:
+    """Whether the scheduler runs on this machine, or the configuration says that the jobs run elsewhere."""
+
+    running: bool
+    external: bool
+    unscheduled_vaults: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -157,6 +173,9 @@ class StatusFacts:
         deep_verify_interval: the longest configured interval between deep verifications, in seconds.
         verification_failures: messages of unresolved verification failures on this machine, by key.
         shrinkage: each unaccepted loss, with the id of the point that reports it.
+        scheduler: None if the scheduler was not checked.
+        onsite_vaults: the location of each vault that would be lost together with its sources.
+        unused_vaults: the vaults that no source is configured for.
     """
 
     now: datetime
@@ -170,6 +189,9 @@ class StatusFacts:
     deep_verify_interval: float | None = None
     verification_failures: Mapping[str, str] = field(default_factory=dict)
     shrinkage: tuple[tuple[str, Shrinkage], ...] = ()
+    scheduler: SchedulerFacts | None = None
+    onsite_vaults: Mapping[str, str] = field(default_factory=dict)
+    unused_vaults: frozenset[str] = frozenset()
 
 
 def gather_facts(
@@ -193,9 +215,12 @@ def gather_facts(
     missing = find_missing_archives(cluster, responses.listings, recorded, config.retention, verifier)
     catalog = replace(catalog, problems=(*responses.unreachable, *_missing_archive_errors(missing), *catalog.problems))
     catalog, newest = _read_newest_descriptor(catalog, vaults, verifier)
+    status = assess_recoverability(config, catalog, now, newest)
     return StatusFacts(
         now=now,
-        status=assess_recoverability(config, catalog, now, newest),
+        status=status,
+        onsite_vaults=find_onsite_vaults(config, _newest_copies(catalog, status)),
+        unused_vaults=config.unused_vaults,
         vaults=tuple(_with_storage_box(_vault_facts(name, config, responses, catalog, now), config) for name in vaults),
         points=tuple(
             PointFacts(
@@ -219,6 +244,11 @@ def gather_facts(
             for key, failure in results.read_known_problems(config.cluster.name).items()
         },
     )
+
+
+def _newest_copies(catalog: Catalog, status: Recoverability) -> list[SourceEntry]:
+    newest = {(source.point, source.source) for source in status.sources if not source.gone}
+    return [copy for point in catalog.points for copy in point.summary.sources if (point.id, copy.name) in newest]
 
 
 def _missing_archive_errors(results: Mapping[str, ArchiveCheck]) -> Iterator[DrkitError]:
@@ -321,7 +351,7 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
     Only changed keys make a bundle outdated; a changed configuration does not. ``drkit check`` is more thorough.
 
     Returns:
-        None inside a pod, which exports no bundle, or if a key is unreadable.
+        None inside a pod, which exports no bundle.
     """
     if config.cluster.kubeconfig == "in-cluster":
         return None
@@ -330,6 +360,7 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
         return EscrowFacts(None)
     try:
         newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
-    except ConfigurationError:
-        return None
-    return EscrowFacts(last.made, tuple(name for name in newer if name != CONFIG))
+    except ConfigurationError as error:
+        return EscrowFacts(last.made, error=error.message)
+    local_file = last.file if is_beside_keys(config, Path(last.file)) else ""
+    return EscrowFacts(last.made, tuple(name for name in newer if name != CONFIG), last.missing, local_file)

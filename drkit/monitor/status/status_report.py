@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.html import html_document, html_figures, html_table
-from drkit.common.text_format import escape_html, format_age, format_duration, format_size, format_table, printable
+from drkit.common.text_format import (
+    escape_html,
+    first_lines,
+    format_age,
+    format_duration,
+    format_size,
+    format_table,
+    printable,
+)
 from drkit.monitor.status.assess import AT_RISK, NOTE, SAFE, WOULD_BE_LOST
 
 if TYPE_CHECKING:
@@ -23,6 +31,7 @@ NEVER = "never"
 MAX_ROWS = 200
 
 _MAX_FINDINGS = 20
+_BRIEF_LINES = 10
 
 _STYLE = Path(__file__).with_name("status_report.css")
 _CSS_CLASSES = {SAFE: "good", AT_RISK: "warning", WOULD_BE_LOST: "bad"}
@@ -232,8 +241,8 @@ def _jobs_table(assessment: StatusAssessment) -> StatusTable:
     return StatusTable("Jobs", headings, rows)
 
 
-def render_status_text(assessment: StatusAssessment) -> Iterator[str]:
-    """Yield the lines of the terminal report, starting with the verdict."""
+def render_status_text(assessment: StatusAssessment, *, brief: bool = False) -> Iterator[str]:
+    """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
     yield printable(format_headline(assessment))
     for finding in assessment.findings[:_MAX_FINDINGS]:
         mark = "-" if finding.weight == NOTE else "!"
@@ -245,10 +254,24 @@ def render_status_text(assessment: StatusAssessment) -> Iterator[str]:
     width = max(len(label) for label, _ in summarize_activity(assessment))
     for label, value in summarize_activity(assessment):
         yield printable(f"{label.ljust(width)}  {value}")
+    if brief:
+        yield from _brief_sources(assessment)
+        return
     for section in build_tables(assessment):
         yield ""
         headings = [name.upper() for name, _ in section.columns]
         yield from format_table(headings, [[printable(cell) for cell in row] for row in section.rows])
+
+
+def _brief_sources(assessment: StatusAssessment) -> Iterator[str]:
+    rows = [
+        [printable(name), "not known" if name in assessment.unknown else age or point, verified]
+        for name, point, age, _, _, verified in _sources_table(assessment).rows
+    ]
+    if rows:
+        yield ""
+        yield from first_lines(format_table(["SOURCE", "BACKUP AGE", "RESTORE TESTED"], rows), _BRIEF_LINES)
+    yield "all details: drkit status --verbose"
 
 
 def render_status_html(assessment: StatusAssessment) -> str:

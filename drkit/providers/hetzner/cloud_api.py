@@ -7,13 +7,14 @@ the ``assignee`` of a volume, ``deleted`` of an image. See https://docs.hetzner.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from drkit.common import process
+from drkit.common import diagnostics, process
 from drkit.common.errors import ProviderFailed
 
 if TYPE_CHECKING:
@@ -244,7 +245,8 @@ class HetznerApi:
         pause = self.pause
         while True:
             try:
-                return send(method, url, **options)
+                with diagnostics.timed(logging.getLogger(__name__), f"Hetzner: {method} {url}"):
+                    return send(method, url, **options)
             except APIException as error:
                 if not _is_transient(error.code) or time.monotonic() > deadline:
                     raise convert_api_error(error, f"{method} {url}") from error

@@ -263,8 +263,8 @@ def _format_offset(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
-def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate) -> list[str]:
-    """Return the lines that ``--plan`` prints."""
+def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: bool = False) -> list[str]:
+    """Return the lines that ``--plan`` prints. ``brief`` shows only the title of each step."""
     mode = "" if restore_plan.mode == "databases" else f", mode {restore_plan.mode},"
     lines = [f"restore to {restore_plan.target}{mode} uses:"]
     rows = [[printable(source.source), source.point, format_age(source.age)] for source in restore_plan.draws_on]
@@ -280,7 +280,11 @@ def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate) -> list[st
         ]
         for number, step in enumerate(restore_plan.steps, 1)
     ]
-    lines += ["", "steps:", *format_table(["", "STEP", "DESCRIPTION", "ESTIMATE", "AFTER"], rows), ""]
+    if brief:
+        steps = [f"{number:>3} {printable(step.title)}" for number, step in enumerate(restore_plan.steps, 1)]
+    else:
+        steps = format_table(["", "STEP", "DESCRIPTION", "ESTIMATE", "AFTER"], rows)
+    lines += ["", "steps:", *steps, ""]
     return [*lines, _format_estimate(estimate)]
 
 
@@ -292,8 +296,10 @@ def _format_estimate(estimate: RestoreEstimate) -> str:
     return f"estimate: {prefix}{format_duration(estimate.seconds)}, based on earlier restores on this machine{suffix}"
 
 
-def format_report(report: RestoreReport) -> list[str]:
-    """Return the lines that are printed at the end of a restore."""
+def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
+    """Return the lines that are printed at the end of a restore. ``brief`` leaves out the steps."""
+    if brief:
+        return [*_format_remarks(report), _format_result(report)]
     rows = [
         [
             printable(step.id),
@@ -306,14 +312,13 @@ def format_report(report: RestoreReport) -> list[str]:
     ]
     return [
         *format_table(["STEP", "", "START", "DURATION", "DESCRIPTION"], rows),
+        f"{_CRITICAL_MARK} the critical path took {format_duration(report.critical.seconds)}",
         *_format_remarks(report),
         _format_result(report),
     ]
 
 
 def _format_remarks(report: RestoreReport) -> Iterator[str]:
-    if report.critical.steps:
-        yield f"{_CRITICAL_MARK} the critical path took {format_duration(report.critical.seconds)}"
     if len(report.attempts) > 1:
         spans = (f"{format_duration(attempt.seconds)} ({attempt.status})" for attempt in report.attempts)
         yield f"in {len(report.attempts)} attempts: {', '.join(spans)}"

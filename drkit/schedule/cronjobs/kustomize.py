@@ -192,8 +192,8 @@ def _cronjob_patch(config: Config, job: CronJobSpec, configs: list[str]) -> dict
             _field_variable(indexed_job.NAME, "metadata.labels['batch.kubernetes.io/job-name']"),
         ]
     # A partial backup has already been reported. A retry would repeat both the backup and the notification.
-    partial_options = ["--part-will-do"] if job.kind == BACKUP else []
-    options = ["--patience", str(retry_seconds), *partial_options]
+    partial_options = ["--allow-partial"] if job.kind == BACKUP else []
+    options = ["--retry-for", str(retry_seconds), *partial_options]
     arguments = ["schedule", "once", job.scheduled, *options, "--config", f"{CONFIG_DIR}/{name}"]
     container = {"name": pods.CONTAINER, "args": arguments, "env": environment}
     spec: dict[str, Any] = {"containers": [container]}

@@ -126,7 +126,7 @@ def plan_cronjobs(
     """
     _check_supported(config)
     planned: list[CronJobSpec] = []
-    for job in scheduled.configured_jobs(config, Path()):
+    for job in scheduled.configured_jobs(config, Path(), in_pods=True):
         timing = (job.times, job.limit)
         if job.name == f"{job_events.BACKUP}/databases":
             planned += _database_jobs(config, job, sizes, previous_shares)
@@ -147,7 +147,7 @@ def plan_cronjobs(
 def unsupported_jobs(config: Config) -> dict[str, str]:
     """Return a hint for each scheduled job that no CronJob runs, by job name."""
     hints: dict[str, str] = {}
-    for job in scheduled.configured_jobs(config, Path()):
+    for job in scheduled.configured_jobs(config, Path(), in_pods=True):
         if job.kind not in {job_events.BACKUP, *_COMPONENT_BY_KIND}:
             hints[job.name] = f"run it on a host with drkit schedule once {job.name}"
         elif job.name == f"{job_events.BACKUP}/databases" and not config.databases:

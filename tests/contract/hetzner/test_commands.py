@@ -166,9 +166,10 @@ def test_status_and_prune(
     raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
     ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
     back_up(api, tmp_path, url=box.url("k3s"), ssh=ssh, storage_box=TOKENS)
-    output = drkit("status")
+    output = drkit("status", "--verbose")
     assert "Storage Box backups is 95% full" in output
     assert "snapshot plan" in output.lower()
+    assert "Hetzner: GET /storage_boxes: done in" in output
     monkeypatch.setenv("READER", "a-revoked-token")
     assert "unauthorized" in json.loads(drkit("status", "--json"))["vaults"][0]["storage_box_error"]
 

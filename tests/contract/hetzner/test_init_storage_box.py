@@ -78,8 +78,8 @@ def test_init_sets_up_a_storage_box(
     status, output = init(directory, *arguments)
     assert status == 0, output
     assert ["--append-only" in line for line in keys.read_text().splitlines()] == [True, True]
-    vault = load_config(directory / "drkit.yaml").vaults["cluster"]
-    assert vault.url == f"ssh://root@127.0.0.1:{box.port}/./drkit/cluster"
+    vault = load_config(directory / "drkit.yaml").vaults["databases"]
+    assert vault.url == f"ssh://root@127.0.0.1:{box.port}/./drkit/databases"
     assert host_keys.known_host_keys(vault.url, vault.ssh)
     (password,) = api.project.passwords.values()
     for text in (output, *(path.read_text() for path in directory.iterdir())):

@@ -139,6 +139,13 @@ def test_text_lists_unchecked_rules_with_the_reason() -> None:
     assert "the vault did not answer" in output
 
 
+def test_summary_names_every_violated_rule_on_one_screen() -> None:
+    report = run_audit(snapshot(), "docfast")
+    lines = list(audit_report.render_summary(report))
+    assert {rule.id for rule, _ in report.findings()} <= set(re.findall(r"[\w-]+", " ".join(lines)))
+    assert sum(len(line) // 76 + 1 for line in lines) <= 23
+
+
 def test_text_shows_costs_and_runbooks() -> None:
     report = run_audit(snapshot(), "docfast")
     output = "\n".join(audit_report.render_text(report))

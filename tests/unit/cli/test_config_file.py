@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import jsonschema
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from ruamel.yaml import YAML
 
 from drkit.cli.setup.config_file import make_passphrase, render_config, write_config
 from drkit.cli.setup.discover import (
@@ -23,6 +26,7 @@ from drkit.cli.setup.discover import (
     match_project,
 )
 from drkit.common.config.loader import load_config
+from drkit.common.config.model import config_schema
 from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
@@ -121,7 +125,7 @@ def render_and_load(found: DiscoveredCluster) -> Config:
 def test_arbitrary_names_render_a_valid_configuration(found: DiscoveredCluster) -> None:
     config = render_and_load(found)
     assert config.drills.allow == []
-    assert set(config.vaults) == {"cluster", "databases"}
+    assert set(config.vaults) == ({"cluster", "databases"} if found.kubeconfig or found.machines else {"databases"})
     servers = [machine for machine in found.machines if machine.is_server]
     expected = [(server.name, server.address) for server in servers]
     assert [(server.name, server.address) for server in config.cluster.servers] == [
@@ -166,7 +170,7 @@ def test_commented_out_keys_can_be_enabled(found: DiscoveredCluster, tmp_path: P
     for number, line in enumerate(lines[:block]):
         key = line.removeprefix("# ").split(":")[0].strip()
         is_pair = key in {"provider", "token"} or "…" in line
-        if not line.startswith("#   ") or line.startswith("#   -") or is_pair:
+        if not line.startswith("#   ") or is_pair:
             continue
         file.write_text("\n".join([*lines[:number], line.removeprefix("# "), *lines[number + 1 :]]))
         assert load_config(file) != before, line
@@ -175,12 +179,20 @@ def test_commented_out_keys_can_be_enabled(found: DiscoveredCluster, tmp_path: P
 
 
 def test_example_target_can_be_uncommented(tmp_path: Path) -> None:
-    before, below = render_config(DiscoveredCluster("k3s")).split("clusters: {}")
     file = tmp_path / "drkit.yaml"
-    file.write_text(
-        f"{before}clusters: {below}".replace("\n#   new-cluster", "\n  new-cluster").replace("\n#     ", "\n    ")
-    )
+    file.write_text(re.sub(r"(?m)^# (?=  )", "", render_config(DiscoveredCluster("k3s"))))
     assert load_config(file).clusters["new-cluster"].provider == "ssh"
+
+
+def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
+    jsonschema.Draft202012Validator.check_schema(config_schema())
+    validator, yaml = jsonschema.Draft202012Validator(config_schema()), YAML(typ="safe")
+    single = render_config(DiscoveredCluster("shop", database="shop"))
+    short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
+    shipped = [path.read_text() for path in (Path(__file__).parents[3] / "cronjobs").rglob("*drkit.yaml")]
+    for text in (render_config(REFERENCE), single + short_forms, *shipped):
+        validator.validate(yaml.load(text))
+    assert not validator.is_valid(yaml.load(single.replace("keep:", "kep:")))
 
 
 def test_existing_file_is_overwritten_only_with_force(tmp_path: Path) -> None:

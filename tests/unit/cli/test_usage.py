@@ -3,53 +3,46 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
 
 import pytest
+import typer.main
 from typer.testing import CliRunner
 
 from drkit.cli.common import indent_lines
+from drkit.cli.completion import cache_names
 from drkit.cli.main import app
+from drkit.common.config.loader import load_config
+from drkit.common.text_format import fit_table
 
-COMMANDS = [
-    (),
-    ("audit",),
-    ("backup",),
-    ("check",),
-    ("drill",),
-    ("drill", "list"),
-    ("keys",),
-    ("keys", "export"),
-    ("keys", "check"),
-    ("keys", "open"),
-    ("keys", "rotate"),
-    ("keys", "rotate", "passphrase"),
-    ("keys", "rotate", "signing-key"),
-    ("harden",),
-    ("init",),
-    ("lab",),
-    ("lab", "up"),
-    ("lab", "status"),
-    ("lab", "down"),
-    ("metrics",),
-    ("notify",),
-    ("points",),
-    ("points", "list"),
-    ("points", "show"),
-    ("points", "diff"),
-    ("prune",),
-    ("restore",),
-    ("runbook",),
-    ("status",),
-    ("vault",),
-    ("vault", "accept-rollback"),
-    ("verify",),
-]
+
+def find_commands(command: Any, *words: str) -> dict[tuple[str, ...], Any]:
+    found = {words: command}
+    for name, subcommand in getattr(command, "commands", {}).items():
+        found |= find_commands(subcommand, *words, name)
+    return found
+
+
+COMMANDS = find_commands(typer.main.get_command(app))
+WITHOUT_CONFIG = ("lab ", "keys open", "drill report")
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_help_ends_with_the_exit_codes(command: tuple[str, ...]) -> None:
+def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, ...]) -> None:
     result = CliRunner().invoke(app, [*command, "--help"])
     assert result.exit_code == 0
+    assert max(map(len, result.output.splitlines())) <= 80
+    assert not re.search(r"<(str|path|int|float|list)", result.output)
+    subcommands = getattr(COMMANDS[command], "commands", {})
+    for subcommand in subcommands.values():
+        assert subcommand.hidden or subcommand.help.splitlines()[0] in result.output
+    options = {"--verbose", "--debug"}
+    if not subcommands:
+        options |= {"--json"} if " ".join(command).startswith(WITHOUT_CONFIG) else {"--json", "--config"}
+    assert options <= set(result.output.split())
     last = result.output.rpartition("Exit codes:")[2]
     assert last
     assert re.match(r"\s*0 done · 1 unexpected error · 2 usage", last)
@@ -104,3 +97,53 @@ def test_missing_configuration_exits_with_4(command: tuple[str, ...]) -> None:
 def test_indenting_expands_tabs_and_replaces_control_characters() -> None:
     """PostgreSQL indents continuation lines with a tab."""
     assert indent_lines("failed\n\tIs it up?\x1b[31m", 2) == "  failed\n      Is it up?\N{REPLACEMENT CHARACTER}[31m"
+
+
+def test_every_command_and_restore_option_is_in_a_group() -> None:
+    assert "\nCommands:" not in CliRunner().invoke(app, "--help").output
+    assert "\nOptions:" not in CliRunner().invoke(app, "restore --help").output
+
+
+def test_help_imports_no_library_but_typer() -> None:
+    """This keeps ``drkit --help`` within 0.25 s, which a busy machine could not measure."""
+    script = "import sys; old = set(sys.modules); from drkit.cli.main import app; app(['-h'], standalone_mode=False)"
+    output = subprocess.check_output([sys.executable, "-c", f"{script}; print(*set(sys.modules) - old)"], text=True)
+    packages = {name.partition(".")[0] for name in output.splitlines()[-1].split()}
+    assert packages - sys.stdlib_module_names <= {"drkit", "typer", "annotated_doc", "shellingham", "typing_extensions"}
+
+
+@pytest.mark.parametrize("line", ["prune --accept-vanished=a", "schedule once a --part-will-do --patience 1h"])
+def test_former_option_names_still_work(line: str) -> None:
+    assert "/none: no such file" in CliRunner().invoke(app, f"{line} --config /none").output
+
+
+def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
+    assert "/none: no such file" in CliRunner().invoke(app, "points --config /none --json show").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("restore --config my.yaml --to ", ["spare"]),
+        ("restore --config my.yaml --only d", ["database", "database/shop"]),
+        ("points show --config my.yaml 2", ["20260301T030000Z-abc123"]),
+        ("drill run worker-d", ["worker-down"]),
+        ("restore --config none.yaml --to ", []),
+    ],
+)
+def test_completion_offers_known_and_harmless_names(
+    line: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("my.yaml").write_text("vaults: {cluster: {url: a, passphrase: {env: UNSET}}}\nclusters: {spare: {}}")
+    cache_names(load_config(Path("my.yaml")), {"20260301T030000Z-abc123": ["database/shop", "database/$(id)"]})
+    env = {"_DRKIT_COMPLETE": "complete_bash", "COMP_WORDS": f"drkit {line}", "COMP_CWORD": str(line.count(" ") + 1)}
+    result = CliRunner().invoke(app, env=env)
+    assert (result.exit_code, result.stdout.split()) == (0, expected)
+
+
+@pytest.mark.parametrize("first", ["short", "long" * 15])
+def test_wide_table_is_fitted_without_losing_text(first: str) -> None:
+    lines = fit_table(["NAME", "TEXT"], [[first, "some-word " * 30]], 80)
+    assert max(map(len, lines)) <= 80
+    assert ("\n".join(lines).count("some-word"), "\n".join(lines).count(first)) == (30, 1)

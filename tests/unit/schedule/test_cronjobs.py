@@ -138,7 +138,7 @@ def test_times_limits_and_time_zone_follow_the_schedule() -> None:
     for name, cronjob in found.items():
         arguments = cronjob_pod_spec(cronjob)["containers"][0]["args"]
         assert arguments[:2] == ["schedule", "once"]
-        assert arguments[3:5] == ["--patience", "10800"]
+        assert arguments[3:5] == ["--retry-for", "10800"]
         text = next(text for path, text in rendered.files.items() if f"/{name[6:]}-" in path and "/drkit.yaml" in path)
         assert yaml.safe_load(text)["schedule"]["time_zone"] == "Europe/Berlin"
 

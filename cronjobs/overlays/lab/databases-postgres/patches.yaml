@@ -20,9 +20,9 @@ spec:
             - schedule
             - once
             - backup/databases
-            - "--patience"
+            - "--retry-for"
             - "10800"
-            - "--part-will-do"
+            - "--allow-partial"
             - "--config"
             - "/etc/drkit/config/drkit-$(JOB_COMPLETION_INDEX).yaml"
             env:

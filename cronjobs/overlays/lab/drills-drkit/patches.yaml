@@ -14,7 +14,7 @@ spec:
             - schedule
             - once
             - drills
-            - "--patience"
+            - "--retry-for"
             - "0"
             - "--config"
             - /etc/drkit/config/drkit.yaml

@@ -14,9 +14,9 @@ spec:
             - schedule
             - once
             - backup
-            - "--patience"
+            - "--retry-for"
             - "10800"
-            - "--part-will-do"
+            - "--allow-partial"
             - "--config"
             - /etc/drkit/config/drkit.yaml
             env:

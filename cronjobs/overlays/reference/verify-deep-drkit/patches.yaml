@@ -14,7 +14,7 @@ spec:
             - schedule
             - once
             - verify-deep
-            - "--patience"
+            - "--retry-for"
             - "10800"
             - "--config"
             - /etc/drkit/config/drkit.yaml

@@ -118,3 +118,12 @@ def test_scenario_that_did_not_run_invalidates_suite() -> None:
         line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"]
         for line in verdict_text.render_suite(total)
     )
+
+
+def test_summary_has_every_probe_and_the_main_cause_on_one_screen() -> None:
+    verdict = example.kept()
+    lines = verdict_text.render_verdict_summary(verdict)
+    assert sum(len(line) // 80 + 1 for line in lines) <= 22
+    for series in verdict.series:
+        assert any(line.startswith(series.probe) and len(line) <= 80 for line in lines)
+    assert any(line.startswith("main cause for ") for line in lines)

@@ -1,0 +1,230 @@
+"""The steps of ``drkit init``: discover, ask, create credentials, write the configuration, take the first backup."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import typer
+from pydantic import ValidationError
+
+from drkit.cli.backup import backup
+from drkit.cli.common import print_lines, reporter, show_json
+from drkit.cli.setup import config_file, create_storage_box
+from drkit.cli.setup.discover import (
+    AUTHORIZED_KEYS_FILE,
+    PLACEHOLDER_VAULT_URL,
+    DiscoveredCluster,
+    InitOptions,
+    discover_cluster,
+)
+from drkit.cli.verify import verify
+from drkit.common import state
+from drkit.common.config.model import config_schema
+from drkit.common.config.sections import DATABASES, GROUPS, Secret, VaultConfig
+from drkit.common.errors import ConfigurationError, DrkitError, UsageError
+from drkit.common.redaction import mask, register_secret
+from drkit.common.text_format import printable, printable_lines
+from drkit.postgres.connection import Dsn, parse_dsn
+from drkit.providers.hetzner.storage_box import connect
+
+_DSN_VARIABLE = "DATABASE_URL"
+_DSN_FORM = "postgresql://USER:PASSWORD@HOST/DATABASE"
+
+
+@dataclass(frozen=True, kw_only=True)
+class InitRequest:
+    """The command line of ``drkit init``. Empty values are asked for on a terminal, and get defaults otherwise."""
+
+    to: Path
+    options: InitOptions
+    database: str
+    storage_box: str
+    make_passphrase: bool
+    force: bool
+    as_json: bool
+    no_input: bool
+
+    @property
+    def interactive(self) -> bool:
+        return not (self.as_json or self.no_input) and sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def run_init(request: InitRequest) -> None:
+    """Write the configuration and its credentials, and offer the first backup on a terminal."""
+    if not request.force and request.to.exists():
+        raise config_file.file_exists_error(request.to)
+    options = replace(request.options, vault=_vault_location(request.options.vault))
+    token = _storage_box_token(options.vault) if request.storage_box else ""
+    if request.database:
+        found = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
+    else:
+        found = discover_cluster(options)
+    if not request.as_json:
+        _print_discovery(found)
+    found, dsn = _choose_database(request, found)
+    found = _choose_name_and_vault(request, found)
+    try:
+        found, credentials = _create_credentials(request, found, dsn=dsn, token=token)
+        state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
+    except OSError as error:
+        raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
+    # Last, so that a failed run can be repeated without --force.
+    config_file.write_config(request.to, config_file.render_config(found), force=request.force)
+    if request.as_json:
+        created = [str(path) for path, is_new in credentials.items() if is_new]
+        document = json.loads(json.dumps(asdict(found), default=str))
+        show_json({"written": str(request.to), "created": created, "found": document})
+    else:
+        _finish(request, found, credentials)
+
+
+def _choose_database(request: InitRequest, found: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
+    """Return the setup and, if it is for one database without a cluster, a tested connection string."""
+    if not found.database and not (
+        request.interactive
+        and not found.machines
+        and typer.confirm("No cluster was found. Back up one PostgreSQL database?", default=True)
+    ):
+        return found, ""
+    text = os.environ.get(_DSN_VARIABLE, "").strip()
+    while True:
+        if not text and request.interactive:
+            text = typer.prompt(f"Connection string, not shown ({_DSN_FORM})", hide_input=True).strip()
+        try:
+            dsn = _test_connection(text)
+        except DrkitError as error:
+            if not request.interactive:
+                raise
+            print(printable_lines(mask(error.message)), file=sys.stderr)
+            text = ""
+        else:
+            reporter().note(f"connected to {dsn.display_name}")
+            name = found.database or dsn.database or "postgres"
+            return DiscoveredCluster(found.name, vault=found.vault, database=name), text
+
+
+def _test_connection(text: str) -> Dsn:
+    import psycopg
+
+    hint = f"export {_DSN_VARIABLE}={_DSN_FORM}"
+    if not text:
+        raise UsageError(f"--database needs a connection string in ${_DSN_VARIABLE}", hint)
+    dsn = parse_dsn(text, "database")
+    try:
+        dsn.connect().close()
+    except psycopg.Error as error:
+        raise ConfigurationError(f"cannot connect to {dsn.display_name}: {error}", hint) from error
+    return dsn
+
+
+def _choose_name_and_vault(request: InitRequest, found: DiscoveredCluster) -> DiscoveredCluster:
+    name, vault = found.name or found.database or "k3s", found.vault
+    directory = str(request.to.with_name("backups").absolute())
+    if not request.interactive:
+        return replace(found, name=name, vault=vault or (directory if found.database else ""))
+    if not found.name:
+        name = typer.prompt("Name for these backups", default=name)
+    while not (vault or request.storage_box):
+        answer = typer.prompt("Store them in (a directory, or ssh://USER@HOST:PORT/./DIR)", default=directory)
+        try:
+            vault = _vault_location(answer.strip())
+        except UsageError as error:
+            print(error.message, file=sys.stderr)
+    return replace(found, name=name, vault=vault)
+
+
+def _vault_location(text: str) -> str:
+    """Validate the vaults' parent location, and make a directory absolute."""
+    if not text:
+        return ""
+    if "://" not in text and ":" in text.partition("/")[0]:  # USER@HOST:DIR would become a local directory
+        raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
+    try:
+        vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
+    except ValidationError as error:
+        # The cause quotes the address, which may contain a password.
+        raise UsageError(f"--vault: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
+    return text if vault.is_remote else str(Path(text).expanduser().absolute())
+
+
+def _create_credentials(
+    request: InitRequest, found: DiscoveredCluster, *, dsn: str, token: str
+) -> tuple[DiscoveredCluster, dict[Path, bool]]:
+    """Return the setup with its final vault location, and each credential file with whether it is new."""
+    directory, files = request.to.parent, {}
+    vaults = (DATABASES,) if found.database else GROUPS
+    if dsn:
+        path = directory / config_file.dsn_file(found.database)
+        if path.exists() and path.read_text(encoding="utf-8").strip() != dsn and not request.force:
+            raise config_file.file_exists_error(path)
+        state.write_durably(path, f"{dsn}\n")
+        files[path] = True
+    if request.storage_box:
+        with reporter() as progress:
+            api = connect(token, progress, timeout=600)
+            location = found.project.location if found.project else ""
+            account = create_storage_box.create_account(api, request.storage_box, found.name, location)
+            files |= config_file.make_credentials(directory, account.url, vaults)
+            create_storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
+            progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
+        del files[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
+        return replace(found, vault=account.url), files
+    if request.make_passphrase or request.interactive or found.database:
+        files |= config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
+    return found, files
+
+
+def _finish(request: InitRequest, found: DiscoveredCluster, credentials: dict[Path, bool]) -> None:
+    print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
+    print_lines([f"written: {request.to}"])
+    if credentials:
+        print("copy the passphrases to a safe place: without them no backup can be opened")
+    option = "" if request.to == Path("drkit.yaml") else f" --config {printable(shlex.quote(str(request.to)))}"
+    keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
+    if keys in credentials:
+        print_lines([f"add the lines of {keys} to .ssh/authorized_keys on the vault's host"])
+    if not found.database and not found.kubeconfig:
+        print("for one PostgreSQL database instead: drkit init --force --database NAME")
+    if keys in credentials or not credentials or not (found.database or found.machines):
+        print(f"next: review the file, then run: drkit check{option}")
+    elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
+        backup(config_file=request.to)
+        verify(deep=True, config_file=request.to)
+        print(f"next: see what is left to do: drkit status{option}")
+    else:
+        print(f"next: drkit backup{option}")
+
+
+def _storage_box_token(vault: str) -> str:
+    if vault:
+        raise UsageError("--storage-box and --vault both set the location of the vaults", "use one of them")
+    if not (token := os.environ.get("STORAGE_BOX_TOKEN", "").strip()):
+        raise UsageError(
+            "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
+            "create it in a Hetzner project for backups only: every write token of a project can delete them",
+        )
+    return register_secret(token)
+
+
+def _print_discovery(discovery: DiscoveredCluster) -> None:
+    lines = [f"kubeconfig: {discovery.kubeconfig}"] if discovery.kubeconfig else []
+    for node in discovery.machines:
+        role = "server" if node.is_server else "agent"
+        lines.append(f"{role}: {node.name} at {node.address}{'' if node.trouble else ', SSH works'}")
+    lines += [
+        f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
+        for cluster in discovery.postgres
+    ]
+    lines += [f"health URL: {probe.url}: {probe.said}" for probe in discovery.pages]
+    if discovery.project is not None:
+        lines.append(f"Hetzner: {discovery.project.server_type} in {discovery.project.location}")
+    for item in discovery.missing:
+        lines.append(f"not found: {item.what}: {' '.join(item.why.split())}")
+        if item.hint:
+            lines.append(f"    hint: {item.hint}")
+    print_lines(map(printable, lines))

@@ -1,0 +1,107 @@
+"""A new user's way from ``drkit init`` to a verified backup and a restore of one database."""
+
+from __future__ import annotations
+
+import os
+import pty
+import re
+import subprocess
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.cli.main import app
+from drkit.common.config.loader import load_config
+from tests.lab.site import DRKIT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from typer.testing import Result
+
+    from tests.lab.site import Site
+
+
+@pytest.fixture(autouse=True)
+def _home(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.environment = {"KUBECONFIG": "none", "COLUMNS": "80", "NO_COLOR": "1", "TERM": "xterm"}
+    monkeypatch.chdir(site.path)
+    for name, value in site.env().items():
+        monkeypatch.setenv(name, value)
+
+
+def drkit(*words: str, expect: int = 0) -> Result:
+    result = CliRunner().invoke(app, words)
+    assert result.exit_code == expect, result.output
+    return result
+
+
+def converse(site: Site, answers: list[tuple[str, str]]) -> str:
+    """Run ``drkit init`` on a terminal, answer each question when it appears, and return the screen."""
+    terminal, device = pty.openpty()
+    screen, pending = "", ""
+    with subprocess.Popen(
+        [DRKIT, "init"], env=site.env(), stdin=device, stdout=device, stderr=device, start_new_session=True
+    ) as child:
+        os.close(device)
+        with os.fdopen(terminal, "r+b", buffering=0) as stream, suppress(OSError):  # Linux reports the end as EIO
+            while block := stream.read(4096).decode(errors="replace"):
+                screen, pending = screen + block, pending + block
+                if answers and answers[0][0] in pending and pending.endswith(": "):
+                    stream.write(f"{answers.pop(0)[1]}\n".encode())
+                    pending = ""
+    assert (child.returncode, answers) == (0, []), screen
+    return screen
+
+
+def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
+    site: Site, small: str, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address = site.postgres.address(small)
+    answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), (f"[{small}]", "")]
+    screen = converse(site, [*answers, ("Store", "me@host:dir"), ("Store", ""), ("first backup", "")])
+    assert "everything is intact" in screen
+    assert address not in screen + site.config.read_text()
+    assert not re.search(r"\x1b\[(\d+;)?3\d[;m]", screen), "NO_COLOR is set"
+    assert list(load_config(site.config).vaults) == ["databases"]
+
+    status = drkit("status").stdout
+    for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running"):
+        assert risk in status
+    site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
+    monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent()))
+    plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
+    assert "STEP" not in restored.stdout
+    with site.connect(target) as connection:
+        assert connection.execute("select count(*) from customer").fetchone() == (500,)
+    for text in (status, plan.stdout, restored.stdout, drkit("points").stdout, drkit("schedule", "show").stdout):
+        assert max(map(len, text.splitlines())) <= 80, text
+        assert len(text.splitlines()) <= 24, text
+
+
+def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
+    site: Site, small: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address("misspelled"))
+    assert "cannot connect" in drkit("init", "--database", "shop", expect=4).stderr
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small))
+    drkit("init", "--database", "shop")
+    unused = 'vaults:\n  cluster: {url: unused, passphrase: {env: DATABASE_URL}, schedule: "0 3 * * *"}'
+    site.config.write_text(site.config.read_text().replace("vaults:", unused, 1))
+    passphrase = site.path / "databases.passphrase"
+    log = drkit("backup", "--verbose").stderr
+    assert re.search(r"pg_dump exited with 0 after \d", log)
+    assert passphrase.read_text().strip() not in log
+    assert "vault cluster: skipped" in drkit("verify").stderr
+    drkit("prune")
+    assert "backup/cluster" not in drkit("schedule", "show").stdout
+    assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
+
+    passphrase.write_text("not the right one")
+    for command in ("backup", "verify", "status", "check"):
+        output = drkit(command, expect=12).output
+        assert " ".join(output.split()).count("rejected the passphrase") == 1, output
+    passphrase.unlink()
+    assert "restore your copy of the passphrase" in drkit("points", expect=4).stderr
