@@ -27,7 +27,7 @@ _PROGRAMS = (("ssh", "-V"), ("pg_dump", "--version"), ("bwrap", "--version"), ("
 _RECORDS = {"logs/*.log": 10, "restores/*/*.jsonl": 3, "drills/*.verdict.json": 3, "schedule/*/*.json": 20}
 """How many of the newest files are included. Other files in the state directory can hold keys."""
 _MAX_RECORD_CHARACTERS = 500_000
-_FREE_FORM_KEY = re.compile(r"patches|health|.*command")
+_FREE_FORM_KEY = re.compile(r"patches|health|.*commands?")
 """Settings in which a user may have written a secret."""
 
 
