@@ -106,7 +106,7 @@ def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStan
     begun.results["fence"] = cutover.fence(begun.call("fence"))
     old_cluster.not_none(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.project_state(api)
-    with pytest.raises(PreflightFailed, match="k3s-w1: on"):
+    with pytest.raises(PreflightFailed, match="k3s-w1: running"):
         cutover.dns(begun.call("dns"))
     assert old_cluster.project_state(api) == before
 

@@ -111,7 +111,7 @@ def test_output_is_complete_after_end_marker_and_status() -> None:
         (["MARKER", b"\x03" + b"x" * 70_000, SUCCESS], "channel 3"),
         (["MARKER", "text", SUCCESS], "an invalid message"),
         (["MARKER", b"", SUCCESS], "an invalid message"),
-        (["MARKER", b"\x01" + b"x" * 2 * MEGABYTE, SUCCESS], "cut"),
+        (["MARKER", b"\x01" + b"x" * 2 * MEGABYTE, SUCCESS], "connection was lost"),
     ],
 )
 def test_incomplete_or_malformed_output_fails_the_source(messages: list[str | bytes], expected: str) -> None:

@@ -206,7 +206,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     fault.arm(LONG)
     message = fault.inject()
     assert "1 pods evicted" in message
-    assert "keep web/a" in message
+    assert "protect web/a" in message
     assert pod_names(api) == {"a", "d"}
     assert sum("pods/a/eviction" in request for request in api.requests) > 1
 

@@ -184,7 +184,7 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(owner: Rest
     assert not (tmp_path / "out").exists()
     plan = owner.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
     assert "datastore" in {entry["source"] for entry in plan["draws_on"]}
-    assert any("database/postgres/main-db/docfast is gone" in warning for warning in plan["warnings"])
+    assert any("database/postgres/main-db/docfast is missing" in warning for warning in plan["warnings"])
     with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
         open_vaults(load_config(Path(reduced_config)))["databases"].archives()
 
