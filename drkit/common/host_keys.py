@@ -13,9 +13,10 @@ from drkit.common import process
 from drkit.common.errors import ConfigurationError, HostKeyError, VaultUnreachable
 
 if TYPE_CHECKING:
-    from drkit.common.config.sections import SshConfig, VaultSsh
+    from drkit.common.config.sections import VaultSsh
 
 
+SSH_PORT = 22
 _SCAN_SECONDS = 15
 _KEY_LINE_FIELDS = 3
 
@@ -56,7 +57,7 @@ def parse_host_keys(text: str) -> tuple[HostKey, ...]:
 
 def _host_and_port(url: str) -> tuple[str, int]:
     parts = urlsplit(url)
-    return parts.hostname or "", parts.port or 22
+    return parts.hostname or "", parts.port or SSH_PORT
 
 
 def scan_host_keys(url: str) -> tuple[HostKey, ...]:
@@ -71,13 +72,26 @@ def scan_host_keys(url: str) -> tuple[HostKey, ...]:
 
 def known_host_keys(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
     """Return the host's keys in known_hosts."""
-    host, port = _host_and_port(url)
-    name = host if port == 22 else f"[{host}]:{port}"  # noqa: PLR2004 - known_hosts omits the default port
-    file = _known_hosts(ssh)
+    return parse_host_keys(_find_host(*_host_and_port(url), _known_hosts(ssh)))
+
+
+def trusted_host_keys(host: str, port: int, file: Path | None) -> tuple[HostKey, ...]:
+    """Return the keys that OpenSSH would accept for a host, by default from the user's and the system's known_hosts."""
+    files = [file.expanduser()] if file else [Path.home() / ".ssh/known_hosts", Path("/etc/ssh/ssh_known_hosts")]
+    text = "".join(_find_host(host, port, path) for path in files)
+    if not parse_host_keys(text) and port != SSH_PORT:
+        text += "".join(_find_host(host, SSH_PORT, path) for path in files)
+    revoked = {word for line in text.splitlines() if line.lstrip().startswith("@revoked") for word in line.split()}
+    return tuple(key for key in parse_host_keys(text) if key.key not in revoked)
+
+
+def _find_host(host: str, port: int, file: Path) -> str:
+    """Return the host's lines in a known_hosts file. Unlike paramiko, ssh-keygen understands patterns and markers."""
     if not file.exists():
-        return ()
-    result = process.run(["ssh-keygen", "-F", name, "-f", str(file)], deadline=_SCAN_SECONDS)
-    return parse_host_keys(result.stdout.decode(errors="replace"))
+        return ""
+    name = host if port == SSH_PORT else f"[{host}]:{port}"
+    result = process.run(["ssh-keygen", "-F", name.lower(), "-f", str(file)], deadline=_SCAN_SECONDS)
+    return result.stdout.decode(errors="replace")
 
 
 def _known_hosts(ssh: VaultSsh) -> Path:
@@ -129,7 +143,7 @@ def accept_host_key(url: str, ssh: VaultSsh, fingerprint: str) -> HostKey:
     return key
 
 
-def trust_options(ssh: SshConfig | VaultSsh) -> list[str]:
+def trust_options(ssh: VaultSsh) -> list[str]:
     """Return the ``ssh_config`` options that restrict OpenSSH to the configured known_hosts file and key."""
     options = []
     if ssh.known_hosts is not None:

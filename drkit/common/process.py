@@ -42,6 +42,7 @@ _logger = logging.getLogger(__name__)
 _starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKeyDictionary()
 """The program and monotonic start time of each child whose exit was not logged yet."""
 _children: set[subprocess.Popen[bytes]] = set()
+_stop_handlers: set[Callable[[], None]] = set()
 _children_lock = threading.Lock()
 _stopping = threading.Event()
 _interrupted = threading.Event()
@@ -172,11 +173,28 @@ def stop(child: subprocess.Popen[bytes], grace_period: float = 5.0) -> None:
     untrack(child)
 
 
+def add_stop_handler(handler: Callable[[], None]) -> None:
+    """Have ``stop_all`` call ``handler``. Raise ``KeyboardInterrupt`` if drkit is already shutting down."""
+    with _children_lock:
+        if _stopping.is_set():
+            raise KeyboardInterrupt
+        _stop_handlers.add(handler)
+
+
+def remove_stop_handler(handler: Callable[[], None]) -> None:
+    """Remove a handler of ``stop_all``, if it is registered."""
+    with _children_lock:
+        _stop_handlers.discard(handler)
+
+
 def stop_all() -> None:
-    """Stop all children and refuse to start new ones. Used for shutdown after a signal."""
+    """Stop all children and SSH connections, and refuse to start new ones. Used for shutdown after a signal."""
     _stopping.set()
     with _children_lock:
         children = list(_children)
+        handlers = list(_stop_handlers)
+    for handler in handlers:
+        handler()
     for child in children:
         with suppress(ProcessLookupError):
             child.terminate()

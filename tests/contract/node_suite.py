@@ -7,6 +7,7 @@ import http.client
 import itertools
 import os
 import shutil
+import socket
 import sys
 import tempfile
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.cluster.nodes.node import Node
+    from drkit.cluster.nodes.ssh import SshNode
     from drkit.common.streams import ProcessOutput
     from drkit.lab.storage_box_server import BorgServer
 
@@ -50,6 +52,13 @@ def sleeping(node: Node, mark: str) -> bool:
 def drain(output: ProcessOutput) -> bytes:
     """Read a program's output to the end."""
     return b"".join(iter(lambda: os.read(output.fileno(), 65536), b""))
+
+
+def cut_connection(node: SshNode) -> None:
+    """Break the node's TCP connection underneath it."""
+    sock = node._connections[0]._transport.sock
+    assert isinstance(sock, socket.socket)
+    sock.shutdown(socket.SHUT_RDWR)
 
 
 def pieces(content: bytes) -> Iterator[bytes]:

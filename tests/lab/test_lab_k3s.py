@@ -15,6 +15,7 @@ import pytest
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.image_recipes import BASE_IMAGE
 from drkit.lab.k3s import standin_build
+from tests.docker_containers import labeled_container
 from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
 if TYPE_CHECKING:
@@ -91,7 +92,10 @@ def test_node_image_does_not_contain_the_stand_in(given: Lab, docker_engine: Doc
     command = ["ls", "/usr/local/lib", "/usr/local/bin"]
     image = node_image(given, docker_engine)
     labels = {LABEL: given["name"]}
-    listing = docker_engine.containers.run(image, command, network_mode="none", remove=True, labels=labels).decode()
+    container = labeled_container(image, labels, command=command).with_kwargs(labels=labels, network="none")
+    with container:
+        assert container.wait() == 0
+        listing = container.get_logs()[0].decode()
     assert "k3s-standin" not in listing
     assert "k3s" in listing
 

@@ -7,20 +7,21 @@ which must be queried one by one.
 from __future__ import annotations
 
 import json
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from urllib.parse import unquote, urlencode
 
 from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Resource
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.pod_exec import execute
-from drkit.cluster.kube.streaming import WatchRefused, open_watch
+from drkit.cluster.kube.streaming import ObjectWatch
 from drkit.cluster.kube.transport import (
     DEFAULT_LIMITS,
     MAX_RESPONSE_BYTES,
     HttpTransport,
     KubeResponse,
     ResponseTooLarge,
+    StreamRefused,
 )
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, StatusCause
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.kubeconfig import ApiAccess
     from drkit.cluster.kube.pod_exec import WebSocketProcess
     from drkit.cluster.kube.ssh_tunnel import SshTransport
-    from drkit.cluster.kube.streaming import ObjectWatch
     from drkit.cluster.kube.transport import ApiEndpoint, RequestLimits
 
 
@@ -142,15 +142,19 @@ class HttpApi:
 
     @contextmanager
     def watch(self, path: str, version: str) -> Iterator[ObjectWatch]:
+        query = urlencode({"watch": "true", "resourceVersion": version})
         try:
-            with open_watch(self.connection(), path, version, self._transport.limits) as stream:
-                yield stream
-        except WatchRefused as error:
-            self._parse_response(path, KubeResponse(error.status, error.content_type, error.body))
+            with (
+                self._transport.stream(f"{path}?{query}") as response,
+                closing(ObjectWatch(self.server, path, response)) as watch,
+            ):
+                yield watch
+        except StreamRefused as error:
+            self._parse_response(path, error.response)
             self._raise_malformed(path)
 
     def create(self, path: str, obj: Object) -> Object:
-        return self._mutate("POST", path, {"fieldManager": FIELD_MANAGER}, _JSON, json.dumps(obj).encode())
+        return self._mutate("POST", path, {"fieldManager": FIELD_MANAGER}, _JSON, obj)
 
     def apply(
         self, path: str, obj: Object, *, dry_run: bool, take_over: bool = True, manager: str = FIELD_MANAGER
@@ -161,7 +165,7 @@ class HttpApi:
         return self._mutate("PATCH", path, query, _APPLY, dump_yaml(obj).encode())
 
     def patch(self, path: str, patch: Object) -> Object:
-        return self._mutate("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, json.dumps(patch).encode())
+        return self._mutate("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, patch)
 
     def delete(self, path: str, *, uid: str = "", orphan: bool = False, grace: int | None = None) -> bool:
         options: Object = {"kind": "DeleteOptions", "apiVersion": "v1"}
@@ -171,7 +175,7 @@ class HttpApi:
         if uid:
             options["preconditions"] = {"uid": uid}
         try:
-            self._mutate("DELETE", path, {}, _JSON, json.dumps(options).encode())
+            self._mutate("DELETE", path, {}, _JSON, options)
         except KubeRefused as error:
             if error.status == _NOT_FOUND or (uid and error.status == _CONFLICT):
                 return False
@@ -187,7 +191,7 @@ class HttpApi:
             "deleteOptions": {"preconditions": {"uid": uid}},
         }
         try:
-            self._mutate("POST", f"{path}/eviction", {}, _JSON, json.dumps(eviction).encode(), retry=False)
+            self._mutate("POST", f"{path}/eviction", {}, _JSON, eviction, retry=False)
         except KubeRefused as error:
             if error.status in {_NOT_FOUND, _CONFLICT}:
                 return False
@@ -195,7 +199,14 @@ class HttpApi:
         return True
 
     def _mutate(
-        self, method: str, path: str, query: Mapping[str, str], content_type: str, body: bytes, *, retry: bool = True
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str],
+        content_type: str,
+        body: Object | bytes,
+        *,
+        retry: bool = True,
     ) -> Object:
         """Send a write request, which must be safe to repeat."""
         target = f"{path}?{urlencode(query)}" if query else path

@@ -2,12 +2,15 @@
 
 The format is https://kubernetes.io/docs/reference/config-api/kubeconfig.v1/. As in kubectl, paths are relative to the
 file's directory, and inline data takes precedence over a file.
+
+The official client's loaders resolve contexts, files and inline data. Its ``load_kube_config`` is not used: it writes
+private keys to files that survive a kill, and it runs credential plugins with drkit's secrets in their environment,
+without a timeout, and goes on anonymously if they fail.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import os
 import ssl
@@ -40,7 +43,6 @@ _UNSUPPORTED_AUTH = {
 _LOCAL_PATH_KEYS = ("certificate-authority", "client-certificate", "client-key", "exec", "tokenFile")
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-_HOST_VARIABLE, _PORT_VARIABLE = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
 _IN_CLUSTER_HINT = "in-cluster requires a pod with a service account; otherwise set a kubeconfig path"
 
 UNAUTHORIZED_HINT = (
@@ -87,13 +89,20 @@ class ApiAccess:
     credentials: KubeCredentials
 
 
+def official_client() -> Any:
+    """Import the ``kubernetes`` package, from the top, because threads that start at different submodules deadlock."""
+    import kubernetes  # noqa: PLC0415 - slow import
+
+    return kubernetes
+
+
 def load_kubeconfig(path: Path, context: str = "") -> ApiAccess:
     """Load one context of a kubeconfig, by default the current one.
 
     Raises:
         ConfigurationError: the file is missing or invalid, or uses an unsupported feature.
     """
-    return _parse_context(path, _parse_document(path, _read_file(path)), context)
+    return _load_context(path, _read_file(path), context, remote=False)
 
 
 def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAccess:
@@ -103,34 +112,35 @@ def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAcces
         ConfigurationError: the kubeconfig is invalid, or refers to a program or file. A compromised node could use such
             a reference to run code or read files on this machine.
     """
-    document, config = _parse_document(path, content), _FieldReader(path)
-    entries = [*config.entries(document, "clusters"), *config.entries(document, "users")]
-    inner = [part for entry in entries for part in entry.values() if isinstance(part, dict)]
-    if forbidden := sorted({key for part in inner for key in _LOCAL_PATH_KEYS if part.get(key)}):
+    return replace(_load_context(path, content, "", remote=True), server=server)
+
+
+def _load_context(path: Path, content: bytes, context: str, *, remote: bool) -> ApiAccess:
+    document, config = _parse_document(path, content), official_client().config
+    if not context and not document.get("current-context"):
+        raise ConfigurationError(
+            f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
+        )
+    try:
+        root = config.kube_config.ConfigNode("kubeconfig", document)
+        names = config.kube_config.KubeConfigLoader(root, context or None).current_context["context"]
+        cluster = {**root["clusters"].get_with_name(names["cluster"])["cluster"].value}
+        user = {**root["users"].get_with_name(names["user"])["user"].value} if names.get("user") else {}
+    except (config.ConfigException, TypeError, AttributeError) as error:
+        reason = (
+            error if isinstance(error, config.ConfigException) else "expected lists of contexts, clusters and users"
+        )
+        raise ConfigurationError(f"{path}: {reason}", "inspect this file with: kubectl config view") from error
+    if remote and (forbidden := [key for key in _LOCAL_PATH_KEYS if cluster.get(key) or user.get(key)]):
         raise ConfigurationError(
             f"{path} on the server: {', '.join(forbidden)}: expected inline credentials, as k3s writes them",
             "find out why the file was changed: it would run a program or read a file on this machine",
         )
-    return replace(_parse_context(path, document, ""), server=server)
-
-
-def _parse_context(path: Path, document: Mapping[str, Any], context: str) -> ApiAccess:
-    config = _FieldReader(path)
-    name = context or config.text(document, "current-context")
-    if not name:
-        raise ConfigurationError(
-            f"{path}: current-context: missing", "select a context in this file: kubectl config use-context NAME"
-        )
-    entry = config.find_entry(document, "contexts", "context", name)
-    cluster = config.find_entry(document, "clusters", "cluster", config.text(entry, "cluster"))
-    user_name = config.text(entry, "user")
-    user = config.find_entry(document, "users", "user", user_name) if user_name else {}
-    server = _parse_server_url(path, config, cluster)
     return ApiAccess(
-        server,
-        config.data(cluster, "certificate-authority"),
-        config.text(cluster, "tls-server-name"),
-        _parse_credentials(path, config, user),
+        _parse_server_url(path, cluster),
+        _read_pem(path, cluster, "certificate-authority"),
+        _text(path, cluster, "tls-server-name"),
+        _parse_credentials(path, user),
     )
 
 
@@ -166,8 +176,8 @@ def _parse_document(path: Path, raw: bytes) -> dict[str, Any]:
     return document
 
 
-def _parse_server_url(path: Path, config: _FieldReader, cluster: Mapping[str, Any]) -> str:
-    server = config.text(cluster, "server").rstrip("/")
+def _parse_server_url(path: Path, cluster: Mapping[str, Any]) -> str:
+    server = _text(path, cluster, "server").rstrip("/")
     try:
         parts = urlsplit(server)
         _ = parts.port
@@ -189,31 +199,32 @@ def _parse_server_url(path: Path, config: _FieldReader, cluster: Mapping[str, An
     return server
 
 
-def _parse_credentials(path: Path, config: _FieldReader, user: Mapping[str, Any]) -> KubeCredentials:
+def _parse_credentials(path: Path, user: Mapping[str, Any]) -> KubeCredentials:
     for unsupported, reason in _UNSUPPORTED_AUTH.items():
         if user.get(unsupported):
             raise ConfigurationError(f"{path}: users: {reason}")
-    certificate, key = config.data(user, "client-certificate"), config.data(user, "client-key")
+    certificate, key = _read_pem(path, user, "client-certificate"), _read_pem(path, user, "client-key")
     if bool(certificate) != bool(key):
         raise ConfigurationError(f"{path}: users: client-certificate and client-key: one of them is missing")
     if key:
         register_secret(key.decode(errors="replace"))
     # As in client-go, a token file takes precedence over an inline token, because the file is refreshed.
-    token_file = config.text(user, "tokenFile")
-    token = "" if token_file else register_secret(config.text(user, "token"))
-    plugin = config.mapping(user, "exec") if user.get("exec") else None
+    token_file = _text(path, user, "tokenFile")
+    token = "" if token_file else register_secret(_text(path, user, "token"))
     return KubeCredentials(
         certificate,
         key,
         token,
         path.parent / token_file if token_file else None,
-        _parse_plugin(path, config, plugin) if plugin is not None else None,
+        _parse_plugin(path, user["exec"]) if user.get("exec") else None,
     )
 
 
-def _parse_plugin(path: Path, config: _FieldReader, plugin: Mapping[str, Any]) -> ExecPlugin:
-    command = config.text(plugin, "command")
-    api_version = config.text(plugin, "apiVersion")
+def _parse_plugin(path: Path, plugin: object) -> ExecPlugin:
+    if not isinstance(plugin, dict):
+        raise ConfigurationError(f"{path}: users: exec: expected a mapping")
+    command = _text(path, plugin, "command")
+    api_version = _text(path, plugin, "apiVersion")
     if not command or not api_version.startswith("client.authentication.k8s.io/"):
         raise ConfigurationError(
             f"{path}: users: exec: expected command and apiVersion client.authentication.k8s.io/v1"
@@ -225,62 +236,32 @@ def _parse_plugin(path: Path, config: _FieldReader, plugin: Mapping[str, Any]) -
     if not isinstance(arguments, list) or not isinstance(variables, list):
         raise ConfigurationError(f"{path}: users: exec: expected lists under args and env")
     environment = {
-        config.text(item, "name"): config.text(item, "value") for item in variables if isinstance(item, dict)
+        _text(path, item, "name"): _text(path, item, "value") for item in variables if isinstance(item, dict)
     }
     # A command with a slash is relative to the kubeconfig; a bare name is looked up on PATH.
     program = str(path.parent / command) if "/" in command else command
-    hint = config.text(plugin, "installHint")
+    hint = _text(path, plugin, "installHint")
     return ExecPlugin((program, *map(str, arguments)), api_version, environment, hint)
 
 
-class _FieldReader:
-    """Reads typed values from a kubeconfig document."""
+def _text(path: Path, mapping: Mapping[str, Any], key: str) -> str:
+    value = mapping.get(key)
+    if not isinstance(value, str | None):
+        raise ConfigurationError(f"{path}: {key}: expected text")
+    return value or ""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
 
-    def text(self, mapping: Mapping[str, Any], key: str) -> str:
-        value = mapping.get(key)
-        if value is None:
-            return ""
-        if not isinstance(value, str):
-            raise ConfigurationError(f"{self._path}: {key}: expected text")
-        return value
-
-    def mapping(self, mapping: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-        value = mapping.get(key)
-        if not isinstance(value, dict):
-            raise ConfigurationError(f"{self._path}: {key}: expected a mapping")
-        return value
-
-    def entries(self, document: Mapping[str, Any], section: str) -> list[Mapping[str, Any]]:
-        value = document.get(section)
-        return [entry for entry in value if isinstance(entry, dict)] if isinstance(value, list) else []
-
-    def find_entry(self, document: Mapping[str, Any], section: str, key: str, name: str) -> Mapping[str, Any]:
-        for entry in self.entries(document, section):
-            if entry.get("name") == name:
-                return self.mapping(entry, key)
-        raise ConfigurationError(
-            f"{self._path}: {section}: no entry named {name!r}", "inspect this file with: kubectl config view"
-        )
-
-    def data(self, mapping: Mapping[str, Any], key: str) -> bytes:
-        """Return the decoded ``KEY-data``, else the content of the file in ``KEY``, else empty bytes."""
-        inline = self.text(mapping, f"{key}-data")
-        if inline:
-            try:
-                return base64.b64decode(inline, validate=True)
-            except (ValueError, binascii.Error):
-                raise ConfigurationError(f"{self._path}: {key}-data: expected base64") from None
-        name = self.text(mapping, key)
-        if not name:
-            return b""
-        file = self._path.parent / name
-        try:
-            return file.read_bytes()
-        except OSError as error:
-            raise ConfigurationError(f"{self._path}: {key}: {file} cannot be read: {error.strerror}") from error
+def _read_pem(path: Path, mapping: Mapping[str, Any], key: str) -> bytes:
+    """Return the decoded ``KEY-data``, else the content of the file in ``KEY``, else empty bytes."""
+    present = {name: value for name in (key, f"{key}-data") if (value := _text(path, mapping, name))}
+    source = official_client().config.kube_config.FileOrData(present, key, file_base_path=path.parent)
+    try:
+        return base64.b64decode(source.as_data() or "", validate=True)
+    except OSError as error:
+        raise ConfigurationError(f"{path}: {key}: {error.filename} cannot be read: {error.strerror}") from error
+    except ValueError:
+        # The error may hold the key.
+        raise ConfigurationError(f"{path}: {key}: expected a PEM file, or base64 in {key}-data") from None
 
 
 def load_in_cluster_access(environment: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> ApiAccess:
@@ -291,25 +272,27 @@ def load_in_cluster_access(environment: Mapping[str, str] = os.environ, director
     Raises:
         ConfigurationError: drkit is not running in a pod with a service account.
     """
-    host, port = environment.get(_HOST_VARIABLE, ""), environment.get(_PORT_VARIABLE, "")
-    if not host or not port.isdecimal():
+    if not environment.get("KUBERNETES_SERVICE_PORT", "").isdecimal():
         raise ConfigurationError(
-            f"cluster.kubeconfig: in-cluster: {_HOST_VARIABLE} or {_PORT_VARIABLE} is missing or invalid",
+            "cluster.kubeconfig: in-cluster: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is missing or invalid",
             _IN_CLUSTER_HINT,
         )
-    token, authority = directory / "token", directory / "ca.crt"
+    kubernetes, token, authority = official_client(), directory / "token", directory / "ca.crt"
+    loaded = kubernetes.client.Configuration()
     try:
+        kubernetes.config.incluster_config.InClusterConfigLoader(token, authority, environ=environment).load_and_set(
+            loaded
+        )
         certificate = authority.read_bytes()
-        with token.open("rb"):
-            pass  # only check access: the kubelet rotates the token
+    except kubernetes.config.ConfigException as error:
+        raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {directory}: {error}", _IN_CLUSTER_HINT) from error
     except OSError as error:
         raise ConfigurationError(
             f"cluster.kubeconfig: in-cluster: {error.filename} cannot be read: {error.strerror}", _IN_CLUSTER_HINT
         ) from error
     if not certificate.strip():  # an empty CA would select the system trust store
         raise ConfigurationError(f"cluster.kubeconfig: in-cluster: {authority} is empty", _IN_CLUSTER_HINT)
-    name = f"[{host}]" if ":" in host else host
-    return ApiAccess(f"https://{name}:{port}", certificate, "", KubeCredentials(token_file=token))
+    return ApiAccess(loaded.host, certificate, "", KubeCredentials(token_file=token))
 
 
 @dataclass(frozen=True)

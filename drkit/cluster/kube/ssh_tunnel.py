@@ -18,7 +18,11 @@ from drkit.common.process import DeadlineExceeded
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from contextlib import AbstractContextManager
 
+    from urllib3 import HTTPResponse
+
+    from drkit.cluster.kube.api import Object
     from drkit.cluster.kube.transport import ApiEndpoint, KubeResponse, RequestLimits
     from drkit.cluster.nodes.node import Node
 
@@ -31,7 +35,7 @@ class SshTransport:
     """
 
     def __init__(self, servers: Sequence[Node], limits: RequestLimits = DEFAULT_LIMITS) -> None:
-        self._servers, self.limits = servers, limits
+        self._servers, self._limits = servers, limits
         self._lock = threading.Lock()
         self._cleanup = ExitStack()
         self._tunnel: tuple[HttpTransport, tuple[str, int]] | None = None
@@ -39,11 +43,15 @@ class SshTransport:
 
     @property
     def server(self) -> str:
-        return f"the API of {' or '.join(node.name for node in self._servers)}, through SSH"
+        return f"{' or '.join(node.name for node in self._servers)} (through SSH)"
 
     def connection(self) -> ApiEndpoint:
         self._drop_dead_tunnel()
         return self._transport().connection()
+
+    def stream(self, path: str) -> AbstractContextManager[HTTPResponse]:
+        self._drop_dead_tunnel()
+        return self._transport().stream(path)
 
     def close(self) -> None:
         with self._lock:
@@ -55,7 +63,7 @@ class SshTransport:
         path: str,
         *,
         headers: Mapping[str, str],
-        body: bytes = b"",
+        body: Object | bytes | None = None,
         max_bytes: int = MAX_RESPONSE_BYTES,
         retry: bool = True,
     ) -> KubeResponse:
@@ -108,7 +116,7 @@ class SshTransport:
         with ExitStack() as stack:
             host, port = stack.enter_context(node.forward("127.0.0.1", api_port(content)))
             access = kubeconfig.parse_remote_kubeconfig(Path(KUBECONFIG), content, f"https://{host}:{port}")
-            transport = HttpTransport(access, SystemClock(), limits=self.limits)
+            transport = HttpTransport(access, SystemClock(), limits=self._limits, name=f"{node.name} (through SSH)")
             stack.callback(transport.close)
             # Exit handlers run in reverse order, so the tunnel closes before its SSH connection.
             atexit.register(self.close)

@@ -5,26 +5,29 @@ Watch protocol: https://kubernetes.io/docs/reference/using-api/api-concepts/#eff
 
 from __future__ import annotations
 
-import http.client
 import json
+import logging
+import os
 import socket
+import time
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, cast
-from urllib.parse import urlencode
 
-from drkit import __version__
+from urllib3.exceptions import HTTPError
+
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
-from drkit.cluster.kube.transport import retry_delay
+from drkit.cluster.kube.transport import keepalive_options, retry_delay
 from drkit.common import process
 from drkit.common.errors import KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from urllib3 import HTTPResponse
     from websockets.sync.client import ClientConnection
 
     from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.transport import ApiEndpoint, RequestLimits
+    from drkit.cluster.kube.transport import ApiEndpoint
 
 
 PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
@@ -34,20 +37,14 @@ _ATTEMPTS = 3
 _TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
 _HINTS = {401: UNAUTHORIZED_HINT, 403: "grant access: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
 _CLOSE_SECONDS = 1.0
-_KEEPALIVE_OPTIONS = {socket.TCP_KEEPIDLE: 15, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 6}
-"""Drop an idle connection after 45 s without a keepalive reply.
-
-Unacknowledged data is still retransmitted for about 15 minutes (tcp_retries2 in tcp(7)), so a database load survives a
-network outage of several minutes.
-"""
 
 ERROR: Final = "ERROR"
 _GONE: Final = 410
-_OK: Final = 200
 _BLOCK: Final = 256 * 1024
 _MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 """Objects are at most about 2 MB."""
-_MAX_ERROR_BYTES: Final = 1024 * 1024
+
+_log = logging.getLogger(__name__)
 
 
 @contextmanager
@@ -81,6 +78,7 @@ def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConne
     from websockets.typing import Subprotocol  # noqa: PLC0415 - slow import
 
     with ExitStack() as stack:
+        stack.callback(_log_websocket, endpoint, path, time.monotonic())
         try:
             sock = DeferredCloseSocket(open_socket(endpoint, _CONNECT_SECONDS))
             stack.callback(sock.release)
@@ -109,6 +107,11 @@ def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConne
         return stack.pop_all(), websocket
 
 
+def _log_websocket(endpoint: ApiEndpoint, path: str, started: float) -> None:
+    resource = path.partition("?")[0]  # the query holds scripts
+    _log.info("WebSocket %s%s: closed after %.3f s", authority(endpoint), resource, time.monotonic() - started)
+
+
 def open_socket(endpoint: ApiEndpoint, timeout: float) -> socket.socket:
     """Open a TCP connection with keepalive, and with TLS if the endpoint uses it.
 
@@ -117,9 +120,8 @@ def open_socket(endpoint: ApiEndpoint, timeout: float) -> socket.socket:
     """
     plain = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
     try:
-        plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE_OPTIONS.items():
-            plain.setsockopt(socket.IPPROTO_TCP, option, value)
+        for option in keepalive_options():
+            plain.setsockopt(*option)
         sock = endpoint.context.wrap_socket(plain, server_hostname=endpoint.server_name) if endpoint.context else plain
     except BaseException:
         plain.close()
@@ -170,21 +172,19 @@ def _handshake_error(endpoint: ApiEndpoint, status: int, body: bytes | bytearray
     return KubeRefused(status, message, _HINTS.get(status, ""), transient=status in _TRANSIENT_STATUSES)
 
 
-class WatchRefused(Exception):
-    """An error response to a watch request."""
-
-    def __init__(self, status: int, content_type: str, body: bytes) -> None:
-        super().__init__(status)
-        self.status, self.content_type, self.body = status, content_type, body
-
-
 class ObjectWatch:
-    """A ``Watch`` over a streaming HTTP response."""
+    """A ``Watch`` over a streaming response of the official client.
 
-    def __init__(
-        self, endpoint: ApiEndpoint, path: str, response: http.client.HTTPResponse, sock: socket.socket
-    ) -> None:
-        self._endpoint, self._path, self._response, self._socket = endpoint, path, response, sock
+    ``kubernetes.watch.Watch`` cannot be aborted before it is iterated, and buffers events of any size.
+    """
+
+    def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
+        self._server, self._path, self._response = server, path, response
+        # A duplicate, because urllib3 may close its socket while another thread aborts the watch.
+        self._socket = socket.socket(fileno=os.dup(response.fileno()))
+
+    def close(self) -> None:
+        self._socket.close()
 
     def changes(self) -> Iterator[tuple[str, Object]]:
         for line in self._lines():
@@ -207,7 +207,7 @@ class ObjectWatch:
         while True:
             try:
                 block = self._response.read1(_BLOCK)
-            except (OSError, http.client.HTTPException, ValueError) as error:
+            except (OSError, HTTPError, ValueError) as error:
                 raise self._stream_error(str(error) or type(error).__name__) from error
             if not block:
                 if rest.strip():
@@ -222,43 +222,9 @@ class ObjectWatch:
         code, reason = status.get("code"), str(status.get("message") or "no reason given")
         number = code if isinstance(code, int) else 0
         error_type = KubeExpired if number == _GONE else KubeRefused
-        return error_type(
-            number, f"the API at {authority(self._endpoint)} ended the watch of {self._path}: {reason}", "", reason
-        )
+        return error_type(number, f"the API at {self._server} ended the watch of {self._path}: {reason}", "", reason)
 
     def _stream_error(self, reason: str) -> KubeUnreachable:
-        return _unreachable_error(self._endpoint, f"while watching {self._path}: {reason}")
-
-
-def _unreachable_error(endpoint: ApiEndpoint, reason: str) -> KubeUnreachable:
-    return KubeUnreachable(f"the API at {authority(endpoint)} is unreachable: {reason}", "check the API server")
-
-
-@contextmanager
-def open_watch(endpoint: ApiEndpoint, path: str, version: str, limits: RequestLimits) -> Iterator[ObjectWatch]:
-    """Watch the collection at ``path`` from a resource version. ``limits`` apply only to opening the watch.
-
-    Raises:
-        KubeUnreachable: the connection failed.
-        WatchRefused: the API server returned an error.
-    """
-    query = urlencode({"watch": "true", "resourceVersion": version})
-    connection = http.client.HTTPConnection(endpoint.host, endpoint.port)
-    try:
-        try:
-            sock = connection.sock = open_socket(endpoint, limits.connect_seconds)
-            sock.settimeout(limits.read_seconds)
-            headers = {"Accept": "application/json", "User-Agent": f"drkit/{__version__}", "Host": authority(endpoint)}
-            connection.request("GET", f"{endpoint.prefix}{path}?{query}", headers={**headers, **endpoint.headers})
-            response = connection.getresponse()
-            if response.status != _OK:
-                raise WatchRefused(
-                    response.status, response.headers.get("Content-Type", ""), response.read(_MAX_ERROR_BYTES)
-                )
-            sock.settimeout(None)
-        except (OSError, http.client.HTTPException) as error:
-            raise _unreachable_error(endpoint, str(error) or type(error).__name__) from error
-        with response:
-            yield ObjectWatch(endpoint, path, response, sock)
-    finally:
-        connection.close()
+        return KubeUnreachable(
+            f"the API at {self._server} is unreachable: while watching {self._path}: {reason}", "check the API server"
+        )

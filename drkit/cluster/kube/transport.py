@@ -1,27 +1,35 @@
-"""HTTP requests to the API server, with rate limiting and retries."""
+"""Requests and watches through the official Kubernetes client, with rate limiting and retries.
+
+Responses stay raw, because the client's models drop unknown fields. Its own retries cover only GET and HEAD.
+"""
 
 from __future__ import annotations
 
 import itertools
+import logging
+import re
 import threading
+import time
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-import urllib3
 from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
 
 from drkit import __version__
-from drkit.cluster.kube.kubeconfig import CredentialProvider
+from drkit.cluster.kube.kubeconfig import CredentialProvider, official_client
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
-    from urllib3 import BaseHTTPResponse
+    from urllib3 import HTTPResponse
 
+    from drkit.cluster.kube.api import Object
     from drkit.cluster.kube.kubeconfig import ApiAccess
     from drkit.common.clock import Clock
 
@@ -36,6 +44,10 @@ _UNAUTHORIZED: Final = 401
 _TOO_MANY_REQUESTS: Final = 429
 _TRANSIENT_STATUSES: Final = frozenset({_TOO_MANY_REQUESTS, 502, 503, 504})
 """Status 500 is retried only for GET, because webhooks also reject writes with it."""
+_DOT_SEGMENT: Final = re.compile(r"/\.(?=\.?(?:[/?]|$))")
+_MAX_ERROR_BYTES: Final = 1024 * 1024
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -69,7 +81,7 @@ class KubeResponse:
 
 @dataclass(frozen=True)
 class ApiEndpoint:
-    """The address and credentials for opening a WebSocket or a watch."""
+    """The address and credentials for opening a WebSocket or a probe connection."""
 
     host: str
     port: int
@@ -85,6 +97,14 @@ class ApiEndpoint:
 
 class ResponseTooLarge(Exception):
     """The response body exceeded the size limit."""
+
+
+class StreamRefused(Exception):
+    """An error response to a streaming request."""
+
+    def __init__(self, response: KubeResponse) -> None:
+        super().__init__(response.status)
+        self.response = response
 
 
 class TokenBucket:
@@ -107,6 +127,15 @@ class TokenBucket:
             self._pause(delay)
 
 
+def keepalive_options() -> list[tuple[int, int, int]]:
+    """Return the socket options that drop an idle connection after 45 s without a keepalive reply.
+
+    Unacknowledged data is still retransmitted for about 15 minutes (tcp_retries2 in tcp(7)), so a database load
+    survives a network outage of several minutes.
+    """
+    return list(official_client().utils.keepalive.tcp_keepalive_socket_options(idle=15, interval=5, count=6))
+
+
 def retry_delay(attempt: int, retry_after: str) -> float:
     """Return the seconds to wait after ``attempt`` failed attempts."""
     seconds = float(retry_after) if retry_after.isdecimal() else _FIRST_RETRY_SECONDS * 2 ** (attempt - 1)
@@ -118,6 +147,7 @@ class HttpTransport:
 
     Args:
         pause: sleeps for the given seconds, and raises ``KeyboardInterrupt`` if drkit is shutting down.
+        name: replaces the URL in messages.
     """
 
     def __init__(
@@ -126,22 +156,17 @@ class HttpTransport:
         clock: Clock,
         pause: Callable[[float], None] = process.pause,
         limits: RequestLimits = DEFAULT_LIMITS,
+        *,
+        name: str = "",
     ) -> None:
+        self.server = name or access.server
         self._access, self._limits = access, limits
         self._url = urlsplit(access.server)
         self._credentials = CredentialProvider(access, clock)
         self._rate_limiter = TokenBucket(limits.rate, clock, pause)
         self._pause = pause
         self._lock = threading.Lock()
-        self._pool: urllib3.HTTPConnectionPool | None = None
-
-    @property
-    def server(self) -> str:
-        return self._access.server
-
-    @property
-    def limits(self) -> RequestLimits:
-        return self._limits
+        self._client: Any = None
 
     def connection(self) -> ApiEndpoint:
         """Return the address and credentials for opening a streaming connection."""
@@ -159,9 +184,9 @@ class HttpTransport:
     def close(self) -> None:
         """Close idle connections."""
         with self._lock:
-            if self._pool is not None:
-                self._pool.close()
-                self._pool = None
+            if self._client is not None:
+                self._client.close()
+                self._client = None
 
     def request(
         self,
@@ -169,7 +194,7 @@ class HttpTransport:
         path: str,
         *,
         headers: Mapping[str, str],
-        body: bytes = b"",
+        body: Object | bytes | None = None,
         max_bytes: int = MAX_RESPONSE_BYTES,
         retry: bool = True,
     ) -> KubeResponse:
@@ -203,51 +228,78 @@ class HttpTransport:
             self._pause(retry_delay(attempt, retry_after))
         raise AssertionError  # the last attempt returns or raises
 
+    @contextmanager
+    def stream(self, path: str) -> Iterator[HTTPResponse]:
+        """Yield the response to a GET on a connection of its own. Timeouts apply only until the headers arrive.
+
+        Raises:
+            KubeUnreachable: the connection failed.
+            StreamRefused: the API server returned an error.
+        """
+        with self._create_client() as client, ExitStack() as stack:
+            try:
+                response = stack.enter_context(self._call(client, "GET", path, {"Accept": "application/json"}, None))
+                if response.status != HTTPStatus.OK:
+                    content_type = response.headers.get("Content-Type", "")
+                    raise StreamRefused(KubeResponse(response.status, content_type, response.read(_MAX_ERROR_BYTES)))
+            except (HTTPError, OSError) as error:
+                raise self._unreachable_error(error) from error
+            if response.connection is not None and response.connection.sock is not None:
+                response.connection.sock.settimeout(None)
+            yield response
+
     def _send(
-        self, method: str, path: str, headers: Mapping[str, str], body: bytes, max_bytes: int
+        self, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None, max_bytes: int
     ) -> tuple[KubeResponse, str]:
         self._rate_limiter.wait()
         if process.is_stopping():
             raise KeyboardInterrupt
-        response = self._open_pool().urlopen(
-            method,
-            self._url.path + path,
-            body=body or None,
-            headers={"User-Agent": f"drkit/{__version__}", **self._credentials.headers(), **headers},
-            retries=False,
-            redirect=False,
-            preload_content=False,
-        )
-        try:
+        with self._lock:
+            client = self._client = self._client or self._create_client()
+        with self._call(client, method, path, headers, body) as response:
             content = _read_body(response, max_bytes)
-        except BaseException:
-            response.close()  # unread bytes would corrupt the next response
-            raise
-        finally:
-            response.release_conn()
         content_type = response.headers.get("Content-Type", "")
         return KubeResponse(response.status, content_type, content), response.headers.get("Retry-After", "")
 
-    def _open_pool(self) -> urllib3.HTTPConnectionPool:
-        with self._lock:
-            if self._pool is None:
-                self._pool = self._make_pool()
-            return self._pool
+    @contextmanager
+    def _call(
+        self, client: Any, method: str, path: str, headers: Mapping[str, str], body: Object | bytes | None
+    ) -> Iterator[HTTPResponse]:
+        started, response = time.monotonic(), None
+        try:
+            response = client.call_api(
+                method,
+                # The client would resolve an object named ".." to its namespace.
+                self._access.server + _DOT_SEGMENT.sub("/%2E", path),
+                {"User-Agent": f"drkit/{__version__}", **self._credentials.headers(), **headers},
+                body,
+                _request_timeout=(self._limits.connect_seconds, self._limits.read_seconds),
+            ).response
+            yield response
+        except official_client().client.ApiException as error:  # its wrapper for TLS errors
+            raise SSLError(error.__context__) from error
+        finally:
+            if response is not None:
+                response.close()  # drops the connection only if the body was not read to its end
+                response.release_conn()
+            outcome = "no response" if response is None else response.status
+            _log.info("%s %s%s: %s in %.3f s", method, self._access.server, path, outcome, time.monotonic() - started)
 
-    def _make_pool(self) -> urllib3.HTTPConnectionPool:
-        host, port = self._url.hostname or "", self._url.port
-        timeout = urllib3.Timeout(connect=self._limits.connect_seconds, read=self._limits.read_seconds)
-        if self._url.scheme == "http":
-            return urllib3.HTTPConnectionPool(host, port, maxsize=self._limits.connections, block=True, timeout=timeout)
-        return urllib3.HTTPSConnectionPool(
-            host,
-            port,
-            maxsize=self._limits.connections,
-            block=True,
-            timeout=timeout,
-            ssl_context=self._credentials.ssl_context(),
-            server_hostname=self._access.server_name or None,
+    def _create_client(self) -> Any:
+        kubernetes = official_client()
+        configuration = kubernetes.client.Configuration(
+            host=self._access.server,
+            tls_server_name=self._access.server_name,
+            connection_pool_maxsize=self._limits.connections,
+            socket_options=keepalive_options(),
+            retries=False,  # also turns redirects off
+            proxy="",  # ignore HTTPS_PROXY, as exec streams and tunnels do
         )
+        client = kubernetes.client.ApiClient(configuration)
+        # The configuration accepts a private key only as a file, and has no hard limit on connections.
+        context = self._credentials.ssl_context() if self._url.scheme == "https" else None
+        client.rest_client.pool_manager.connection_pool_kw.update(ssl_context=context, block=True)
+        return client
 
     def _unreachable_error(self, error: Exception) -> KubeUnreachable:
         message = str(error.args[0]) if error.args and not isinstance(error, OSError) else str(error)
@@ -261,7 +313,7 @@ class HttpTransport:
         return KubeUnreachable(f"the API at {self.server} is unreachable: {reason}", hint)
 
 
-def _read_body(response: BaseHTTPResponse, max_bytes: int) -> bytes:
+def _read_body(response: HTTPResponse, max_bytes: int) -> bytes:
     """Read the body. The limit applies after decompression, to stop compression bombs."""
     blocks: list[bytes] = []
     size = 0

@@ -48,7 +48,7 @@ class LocalNode(WatchedNode):
         # The kernel kills drkit's direct children when drkit dies. Forking lets the watcher survive to clean up.
         command = ["setsid", "--fork", "--wait", *remote_process.watcher_command(argv, size=size, deadline=deadline)]
         child = process.spawn(command, env=process.clean_environment(), stdin=subprocess.PIPE)
-        return remote_process.WatchedProcess(child, f"{self.name}: {argv[0]}", self._lost_status_error)
+        return remote_process.WatchedProcess(child, self.name, argv, self._lost_status_error)
 
     def _lost_status_error(self, stderr: str) -> NodeUnreachable:
         return NodeUnreachable(f"{self.name}: a program's exit status was lost\n{process.tail(stderr)}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import SourceFailed
@@ -109,9 +110,11 @@ def parse_os_release(os_release: str) -> dict[str, str]:
 
 
 def parse_meminfo(meminfo: str, field: str = "MemTotal") -> int:
-    """Return a field of /proc/meminfo, such as ``MemTotal:  3915032 kB``, in bytes."""
-    total = next(line for line in meminfo.splitlines() if line.startswith(f"{field}:"))
-    return int(total.split()[1]) * 1024
+    """Return a field of /proc/meminfo, such as ``MemTotal:  3915032 kB``, in bytes, or raise ``ValueError``."""
+    match = re.search(rf"^{field}:[ \t]*(\d+) kB", meminfo, re.MULTILINE)
+    if match is None:
+        raise ValueError(f"/proc/meminfo has no {field}")
+    return int(match[1]) * 1024
 
 
 def parse_disks(output: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -69,6 +69,6 @@ class Node(Protocol):
     def forward(self, host: str, port: int, *, private: bool = False) -> AbstractContextManager[tuple[str, int]]:
         """Open a tunnel through the node to a TCP port, and yield the local address and port.
 
-        A ``private`` tunnel refuses other local users, at the cost of a relay in this process.
+        A ``private`` tunnel refuses other local users, at the cost of a lookup for each connection.
         """
         ...

@@ -10,9 +10,11 @@ other by signaling that group.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import select
+import shlex
 import subprocess
 import threading
 import time
@@ -24,6 +26,7 @@ from drkit.cluster.nodes.node import GRACE_SECONDS, MAX_FILE_BYTES
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import Completed, DeadlineExceeded
+from drkit.common.redaction import mask
 from drkit.common.streams import write_all
 
 if TYPE_CHECKING:
@@ -40,6 +43,8 @@ _TERMINATE_SECONDS = 10.0
 """How long to wait for a terminated program to clean up."""
 _BLOCK = 256 * 1024
 _EXIT_LINE = re.compile(r"\n?drkit: ended with (\d+)\n?\Z")
+
+_log = logging.getLogger(__name__)
 
 _WATCHER = f"""
 seconds=$1 bytes=$2
@@ -147,22 +152,44 @@ class LostStatusHandler(Protocol):
     def __call__(self, stderr: str) -> NodeUnreachable: ...
 
 
+class WatcherChild(Protocol):
+    """A running watcher, with the interface of ``subprocess.Popen``. A negative status means that it was lost."""
+
+    @property
+    def stdin(self) -> IO[bytes] | None: ...
+
+    @property
+    def stdout(self) -> IO[bytes] | None: ...
+
+    @property
+    def stderr(self) -> IO[bytes] | None: ...
+
+    def poll(self) -> int | None: ...
+
+    def wait(self, timeout: float) -> int: ...
+
+    def kill(self) -> None: ...
+
+
 class WatchedProcess:
     """A program under a watcher. Its stdin stays open until ``close``, which terminates the program.
 
     Args:
-        child: the watcher, or the ssh process that runs it, with pipes for all three streams.
-        program: the name for messages.
+        child: the watcher, with pipes for all three streams.
+        node: the node's name, for messages.
+        argv: the program's command line, for messages.
     """
 
-    def __init__(self, child: subprocess.Popen[bytes], program: str, on_lost_status: LostStatusHandler) -> None:
+    def __init__(self, child: WatcherChild, node: str, argv: Sequence[str], on_lost_status: LostStatusHandler) -> None:
         assert child.stdin is not None  # noqa: S101 - opened by spawn
         assert child.stdout is not None  # noqa: S101 - opened by spawn
         assert child.stderr is not None  # noqa: S101 - opened by spawn
-        self._child, self._program, self._on_lost_status = child, program, on_lost_status
+        self._child, self._program, self._on_lost_status = child, f"{node}: {argv[0]}", on_lost_status
+        self._node, self._argv, self._started = node, argv, time.monotonic()
         self._stdin: IO[bytes] = child.stdin
         self._stdout: IO[bytes] = child.stdout
         self._stderr = process.TailReader(child.stderr)
+        child.stderr.close()  # the reader has a duplicate
 
     def fileno(self) -> int:
         return self._stdout.fileno()
@@ -209,29 +236,29 @@ class WatchedProcess:
         while select.select([self.fileno()], [], [], max(0.0, expires_at - time.monotonic()))[0]:
             block = os.read(self.fileno(), _BLOCK)
             if not block:
-                return self._wait(expires_at, b"".join(blocks))
+                return self._wait(deadline, expires_at, b"".join(blocks))
             blocks.append(block)
             size += len(block)
             if size > _MAX_OUTPUT_BYTES:
                 raise SourceFailed(f"{self._program} printed more than {_MAX_OUTPUT_BYTES} bytes")
         raise self._deadline_error(deadline)
 
-    def _wait(self, expires_at: float, stdout: bytes) -> Completed:
+    def _wait(self, deadline: float, expires_at: float, stdout: bytes) -> Completed:
         try:
             status = self._child.wait(max(0.1, expires_at - time.monotonic()))
         except subprocess.TimeoutExpired as error:
-            raise self._deadline_error(0) from error
+            raise self._deadline_error(deadline) from error
         stderr = self._stderr.text() + "\n"
         match = _EXIT_LINE.search(stderr)
-        if match is None:
+        if match is None or status < 0:
             raise self._on_lost_status(stderr)
         return Completed(status, stdout, stderr[: match.start()])
 
     def _deadline_error(self, deadline: float) -> DeadlineExceeded:
-        return DeadlineExceeded(f"{self._program} did not end within {deadline:.0f} s and was stopped")
+        return DeadlineExceeded(f"{self._program} did not end within {round(deadline, 2):g} s and was stopped")
 
     def finish(self) -> None:
-        result = self._wait(time.monotonic() + MAX_RUN_SECONDS, b"")
+        result = self._wait(MAX_RUN_SECONDS, time.monotonic() + MAX_RUN_SECONDS, b"")
         if result.status != 0:
             raise SourceFailed(f"{self._program} ended with status {result.status}\n{process.tail(result.stderr)}")
 
@@ -249,7 +276,13 @@ class WatchedProcess:
 
     def close(self) -> None:
         self.terminate()
-        process.stop(self._child)
+        self._stdout.close()
+        if isinstance(self._child, subprocess.Popen):
+            process.stop(self._child)
+        command = shlex.join("SCRIPT" if "\n" in word else mask(word) for word in self._argv)
+        _log.info(
+            "%s: %s: status %s in %.3f s", self._node, command, self._child.poll(), time.monotonic() - self._started
+        )
 
 
 class WatchedNode(ABC):

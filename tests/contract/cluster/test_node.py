@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
-import signal
 import socket
 import tempfile
 import time
@@ -18,7 +17,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
 from drkit.lab.storage_box_server import _generate_key, run_borg_server
-from tests.contract.node_suite import NodeSuite, drain, shell, shell_host, ssh_node_script
+from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.lab.processes import command_line, descendants
 
 if TYPE_CHECKING:
@@ -175,8 +174,7 @@ def test_dropped_connection_fails_the_stream_and_is_reopened(host: BorgServer) -
     node = SshNode("server-1", "127.0.0.1", host_ssh_settings(host))
     with node.open(["sh", "-c", "echo on; sleep 60; true"]) as output:
         assert os.read(output.fileno(), 10) == b"on\n"
-        assert node._master is not None
-        os.kill(node._master.pid, signal.SIGKILL)
+        cut_connection(node)
         assert drain(output) == b""
         with pytest.raises(NodeUnreachable):
             output.finish()
@@ -197,21 +195,13 @@ def test_file_content_is_not_in_process_arguments(host: BorgServer) -> None:
     node.close()
 
 
-def test_control_socket_directory_is_private_and_removed(
-    host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """This also holds if the temporary directory's path is too long for a socket."""
-    deep = tmp_path / ("x" * 90)
-    deep.mkdir()
-    monkeypatch.setattr(tempfile, "tempdir", str(deep))
+def test_connection_has_no_control_socket(host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     node = SshNode("server-1", "127.0.0.1", host_ssh_settings(host))
-    assert shell(node, "echo here") == "here\n"
-    assert node._socket is not None
-    directory = node._socket.parent
-    assert directory.stat().st_mode & 0o077 == 0
+    with node.forward("127.0.0.1", host.port, private=True):
+        assert shell(node, "echo here") == "here\n"
+        assert not list(tmp_path.iterdir())
     node.close()
-    assert not directory.exists()
-    assert not list(deep.iterdir())
 
 
 def test_local_addresses_are_reached_without_ssh(host: BorgServer) -> None:

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.lab import containers, extra_nodes
-from drkit.lab.container_files import ContainerFile
-from drkit.lab.topology import CAPABILITIES
+from tests.docker_containers import node_container
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -101,38 +100,30 @@ def machine(engine: DockerClient, image: str, directory: Path) -> Iterator[Machi
     pid = str(os.getpid())
     try:
         subnet = containers.create_network(engine, f"drkit-test-faults-{pid}", {LABEL: pid})
-        yield _boot(engine, image, directory, subnet)
+        yield _boot(image, directory, subnet)
     finally:
         containers.remove_all(engine, pid, LABEL)
 
 
-def _boot(engine: DockerClient, image: str, directory: Path, subnet: IPv4Network) -> Machine:
+def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
     pid, address = str(os.getpid()), str(subnet[10])
     name = f"drkit-test-faults-{pid}"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / "key")], check=True)
-    engine.volumes.create(f"{name}-var", labels={LABEL: pid})
-    container: Container = engine.containers.create(
+    server = node_container(
         image,
+        {LABEL: pid},
         name=name,
         hostname=NAME,
-        labels={LABEL: pid},
         network=name,
-        networking_config={name: engine.api.create_endpoint_config(ipv4_address=address)},
-        volumes={f"{name}-var": {"bind": "/var", "mode": "rw"}},
-        tmpfs={"/run": "exec", "/run/lock": "", "/tmp": ""},
-        cap_add=list(CAPABILITIES),
-        security_opt=["seccomp=unconfined", "apparmor=unconfined"],
-        cgroupns="private",
+        address=address,
+        disks={"var": "/var"},
         mem_limit=MEMORY,
         memswap_limit=MEMORY,
     )
-    key = (directory / "key.pub").read_text()
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
-    containers.write_files(
-        container,
-        [ContainerFile(extra_nodes.AUTHORIZED_KEYS, key, 0o600), ContainerFile("/etc/rancher/k3s/config.yaml", config)],
-    )
-    container.start()
+    server.with_copy_into_container(directory / "key.pub", extra_nodes.AUTHORIZED_KEYS, 0o600)
+    server.with_copy_into_container(config.encode(), "/etc/rancher/k3s/config.yaml")
+    container = server.start().get_wrapped_container()
     (directory / "known_hosts").write_text(f"{address} {extra_nodes.wait_for_ssh(container, address)}\n")
     ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))

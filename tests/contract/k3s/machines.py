@@ -10,17 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.state import exclusive_lock
 from drkit.lab import containers
-from drkit.lab.container_files import ContainerFile
 from drkit.lab.k3s.real_k3s import BINARY_VARIABLE
-from drkit.lab.topology import CAPABILITIES
 from tests.contract.k3s.nodes import Node, docker, run_in_parallel
+from tests.docker_containers import node_container, server_container
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
     from ipaddress import IPv4Network
 
     from docker import DockerClient
-    from docker.models.containers import Container
 
 
 PROBE = "localhost/drkit-tests/probe:1"
@@ -61,9 +59,8 @@ class Machines:
     def add_database(self, image: str, password: str) -> str:
         """Start the lab's PostgreSQL, and return its address."""
         database = self._next("database")
-        container = self._create(database, image, {"data": "/var/lib/postgresql"})
-        containers.write_files(container, [ContainerFile("/etc/lab/password", password + "\n")])
-        container.start()
+        container = server_container(image, disks={"data": "/var/lib/postgresql"}, **_placement(database))
+        container.with_copy_into_container(f"{password}\n".encode(), "/etc/lab/password").start()
         return database.address
 
     def remove(self, *nodes: Node) -> None:
@@ -79,36 +76,26 @@ class Machines:
         return Node(f"{network_name()}-{number}-{name}", name, str(self.subnet[_FIRST_ADDRESS + number]))
 
     def _boot(self, node: Node) -> None:
-        machine = self._create(
-            node,
+        machine = node_container(
             self.image,
-            {"var": "/var", "rancher": "/etc/rancher"},
+            disks={"var": "/var", "rancher": "/etc/rancher"},
             hostname=node.name,
-            cgroupns="private",
-            security_opt=["seccomp=unconfined", "apparmor=unconfined"],
-            tmpfs={"/run": "exec", "/run/lock": "", "/tmp": ""},
-            cap_add=[*CAPABILITIES, *self.capabilities],
+            capabilities=self.capabilities,
+            **_placement(node),
         )
         machine.start()
         node.wait_for_boot()
         node.ok("mkdir", "-p", _IMAGES)
         docker("cp", str(self.probe), f"{node.container}:{_IMAGES}/probe.tar")
 
-    def _create(self, node: Node, image: str, volumes: Mapping[str, str], **more: Any) -> Container:
-        labels = {_LABEL: str(os.getpid())}
-        for volume in volumes:
-            self.engine.volumes.create(f"{node.container}-{volume}", labels=labels)
-        endpoint = self.engine.api.create_endpoint_config(ipv4_address=node.address)
-        container: Container = self.engine.containers.create(
-            image,
-            name=node.container,
-            labels=labels,
-            network=network_name(),
-            networking_config={network_name(): endpoint},
-            volumes={f"{node.container}-{volume}": {"bind": path, "mode": "rw"} for volume, path in volumes.items()},
-            **more,
-        )
-        return container
+
+def _placement(node: Node) -> dict[str, Any]:
+    return {
+        "labels": {_LABEL: str(os.getpid())},
+        "name": node.container,
+        "network": network_name(),
+        "address": node.address,
+    }
 
 
 def network_name() -> str:

@@ -138,7 +138,7 @@ def test_exec_plugin_runs_once_and_without_drkit_secrets(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("script", "said"),
+    ("script", "message"),
     [
         ("exit 3", "exited with 3"),
         ("echo hello", "no ExecCredential"),
@@ -146,8 +146,8 @@ def test_exec_plugin_runs_once_and_without_drkit_secrets(tmp_path: Path, monkeyp
         ('echo "[]"', "no ExecCredential"),
     ],
 )
-def test_failing_exec_plugin_is_reported(tmp_path: Path, script: str, said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said) as caught:
+def test_failing_exec_plugin_is_reported(tmp_path: Path, script: str, message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message) as caught:
         CredentialProvider(load_kubeconfig(_plugin(tmp_path, script)), SystemClock()).headers()
     assert "plugin" in caught.value.message
 
@@ -161,11 +161,14 @@ def test_missing_exec_plugin_shows_its_install_hint(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "message"),
     [
         ({"current-context": None}, "current-context: missing"),
-        ({"current-context": "gone"}, "'gone'"),
+        ({"current-context": "gone"}, "name gone"),
         ({"contexts": "text"}, "contexts"),
+        ({"clusters": [7]}, "clusters"),
+        ({"users": [{"name": "u", "user": ["token"]}]}, "users"),
+        ({"users": []}, "name u in kubeconfig/users"),
         ({"cluster": {"server": "http://192.0.2.1:6443"}}, "not encrypted"),
         ({"cluster": {"server": "ftp://192.0.2.1"}}, "expected https"),
         ({"cluster": {"server": "https://h:99999"}}, "not a URL"),
@@ -193,8 +196,8 @@ def test_missing_exec_plugin_shows_its_install_hint(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_unusable_settings_are_reported(tmp_path: Path, changed: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said) as caught:
+def test_unusable_settings_are_reported(tmp_path: Path, changed: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message) as caught:
         load_kubeconfig(_config(tmp_path, **changed))
     assert str(tmp_path) in caught.value.message
 
@@ -251,21 +254,21 @@ def test_in_cluster_access_uses_the_service_account(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("environment", "lost", "said"),
+    ("environment", "lost", "message"),
     [
         ({}, "", "KUBERNETES_SERVICE_HOST"),
         ({**POD, "KUBERNETES_SERVICE_PORT": "tcp://10.43.0.1"}, "", "KUBERNETES_SERVICE_PORT"),
-        (POD, "token", "token cannot be read"),
-        (POD, "ca.crt", "ca.crt cannot be read"),
+        (POD, "token", "token file does not exist"),
+        (POD, "ca.crt", "certification file does not exist"),
     ],
 )
 def test_in_cluster_access_fails_outside_a_pod(
-    tmp_path: Path, environment: dict[str, str], lost: str, said: str
+    tmp_path: Path, environment: dict[str, str], lost: str, message: str
 ) -> None:
     directory = _service_account(tmp_path)
     if lost:
         (directory / lost).unlink()
-    with pytest.raises(ConfigurationError, match=said) as refused:
+    with pytest.raises(ConfigurationError, match=message) as refused:
         kubeconfig.load_in_cluster_access(environment, directory)
     assert "set a kubeconfig" in refused.value.hint
 

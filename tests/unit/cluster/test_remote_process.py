@@ -15,6 +15,8 @@ import pytest
 from drkit.cluster.kube import pod_exec
 from drkit.cluster.nodes import remote_process
 from drkit.cluster.nodes.remote_process import _SEND
+from drkit.common import process
+from drkit.common.errors import NodeUnreachable
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -68,3 +70,11 @@ def test_end_of_input_during_startup_stops_the_program(
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
     assert child.returncode != 0
+
+
+def test_timeout_after_the_end_of_the_output_names_the_deadline() -> None:
+    child = process.spawn(["sh", "-c", "exec cat >/dev/null"], stdin=subprocess.PIPE)
+    running = remote_process.WatchedProcess(child, "w1", ["cat"], lambda stderr: NodeUnreachable(stderr, ""))
+    with pytest.raises(process.DeadlineExceeded, match="w1: cat did not end within 1 s"):
+        running.collect(1)
+    running.close()

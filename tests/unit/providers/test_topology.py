@@ -197,6 +197,9 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
         "version_id": "13",
     }
     assert host_facts.parse_meminfo("MemTotal:        3915032 kB\nMemFree: 1 kB\n") == 3915032 * 1024
+    for meminfo in ("MemTotal: 1 kB\n", "SwapTotal:\n"):
+        with pytest.raises(ValueError, match="has no SwapTotal"):
+            host_facts.parse_meminfo(meminfo, "SwapTotal")
     sizes = {"sda": 40961572864, "zram0": 0}
     listed = {"blockdevices": [{"name": name, "size": size, "type": "disk"} for name, size in sizes.items()]}
     assert host_facts.parse_disks(listed) == [{"name": "sda", "size": 40961572864}]

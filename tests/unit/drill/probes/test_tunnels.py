@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pwd
-import signal
 import time
 from typing import TYPE_CHECKING
 
@@ -17,6 +16,7 @@ from drkit.drill.probes.prober import EchoServer, TunnelPool, start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, TcpRequest
 from drkit.drill.record import OK, TUNNEL, Recorder
 from drkit.drill.resolved_scenario import TCP, Probe
+from tests.contract.node_suite import cut_connection
 from tests.unit.drill.probes.test_prober import read_results, until
 
 if TYPE_CHECKING:
@@ -53,8 +53,7 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
         with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
             until(lambda: len(read_results(recorder.path, "t")) > 10)
             assert {result.outcome for result in read_results(recorder.path, "t")} == {OK}
-            assert node._master is not None
-            os.kill(node._master.pid, signal.SIGKILL)
+            cut_connection(node)
             until(lambda: [result for result in read_results(recorder.path, "t") if result.said == TUNNEL])
             broken_at = recorder.at()
             until(

@@ -1,0 +1,332 @@
+"""One SSH connection with paramiko: jump hosts, host key check, login and dead-peer detection.
+
+This uses ``Transport``, because ``SSHClient`` accepts only one host key per type. A new server has two while its
+bootstrap key is being replaced.
+"""
+
+from __future__ import annotations
+
+import getpass
+import logging
+import socket
+import threading
+import time
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote, urlsplit
+from weakref import WeakSet
+
+import paramiko
+from cryptography.exceptions import UnsupportedAlgorithm
+from paramiko.common import cMSG_CHANNEL_CLOSE
+from paramiko.packet import Packetizer
+from paramiko.pkey import UnknownKeyType
+from paramiko.ssh_exception import IncompatiblePeer
+
+from drkit.common import host_keys, process
+from drkit.common.errors import NodeUnreachable
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Sequence
+
+    from drkit.common.config.sections import SshConfig
+
+
+ALIVE_SECONDS = 10.0
+ALIVE_COUNT = 3
+"""A peer is dead after this many unanswered keepalives."""
+
+_CIPHERS = ("aes128-gcm@openssh.com", "aes256-gcm@openssh.com", "aes128-ctr", "aes192-ctr", "aes256-ctr")
+_DEFAULT_KEYS = ("id_ed25519", "id_ecdsa", "id_rsa")
+_KEYGEN_SECONDS = 15.0
+_SSH_ERRORS = (paramiko.SSHException, EOFError, OSError)
+_KEY_ERRORS = (*_SSH_ERRORS, ValueError, TypeError, UnknownKeyType, UnsupportedAlgorithm)
+
+_log = logging.getLogger(__name__)
+# paramiko logs a traceback for each error that it also raises.
+logging.getLogger("paramiko").setLevel(logging.CRITICAL)
+
+
+@dataclass(frozen=True)
+class _Hop:
+    label: str
+    host: str
+    port: int
+    user: str | None
+
+
+class SshConnection:
+    """A logged-in connection. It closes when the peer stops responding or drkit shuts down. Thread-safe.
+
+    Args:
+        label: names the node in messages.
+        timeout: seconds for each stage of a login.
+
+    Raises:
+        NodeUnreachable: the connection, the host key check or the login failed.
+    """
+
+    def __init__(self, label: str, address: str, ssh: SshConfig, *, timeout: float) -> None:
+        self._label, self._ssh, self._timeout = label, ssh, timeout
+        self._lock = threading.Lock()
+        self._sockets: WeakSet[socket.socket] = WeakSet()
+        self._closed = False
+        started = time.monotonic()
+        hops = [*_parse_jump_hosts(label, ssh.jump), _Hop(label, address, ssh.port or host_keys.SSH_PORT, ssh.user)]
+        process.add_stop_handler(self.close)
+        try:
+            for hop in hops:
+                self._transport = self._log_in(hop, direct=hop is hops[0])
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            _log.info(
+                "%s: SSH login %s in %.3f s", label, "failed" if self._closed else "done", time.monotonic() - started
+            )
+        threading.Thread(target=self._monitor, name="ssh keepalive", daemon=True).start()
+
+    @property
+    def is_open(self) -> bool:
+        return not self._closed and self._transport.is_active()
+
+    def attach(self, sock: socket.socket) -> None:
+        """Shut ``sock`` down when this connection closes."""
+        with self._lock:
+            self._sockets.add(sock)
+        if self._closed:
+            self.close()
+
+    def close(self) -> None:
+        """Disconnect without waiting for the peer. paramiko's threads read EOF and close all channels."""
+        with self._lock:
+            self._closed = True
+            for sock in self._sockets:
+                with suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
+        process.remove_stop_handler(self.close)
+
+    def open_session(self) -> paramiko.Channel:
+        """Open a channel for one command, or raise ``ConnectionError``."""
+        try:
+            return self._transport.open_session()
+        except _SSH_ERRORS as error:
+            raise ConnectionError(f"cannot open an SSH session: {_reason(error)}") from error
+
+    def open_tcp(self, target: tuple[str, int]) -> paramiko.Channel:
+        """Open a TCP connection from the peer to ``target``, or raise ``ConnectionError``."""
+        try:
+            return self._transport.open_channel("direct-tcpip", target, ("127.0.0.1", 0), timeout=self._timeout)
+        except _SSH_ERRORS as error:
+            raise ConnectionError(f"TCP forwarding failed: {_reason(error)}") from error
+
+    def _log_in(self, hop: _Hop, *, direct: bool) -> _Transport:
+        try:
+            trusted = host_keys.trusted_host_keys(hop.host, hop.port, self._ssh.known_hosts)
+            sock = self._open_socket(hop) if direct else self.open_tcp((hop.host, hop.port))
+            transport = _exchange_keys(sock, trusted, self._timeout)
+            _check_host_key(hop, transport.get_remote_server_key(), trusted, self._ssh.known_hosts)
+            _authenticate(hop, transport, self._ssh.key)
+        except IncompatiblePeer as error:
+            raise NodeUnreachable(
+                f"{hop.label} did not accept the SSH login\n{error}",
+                "allow curve25519-sha256@libssh.org, AES and hmac-sha2 in its sshd_config",
+            ) from error
+        except (*_SSH_ERRORS, ValueError) as error:
+            raise NodeUnreachable(
+                f"{hop.label} is unreachable\n{_reason(error)}",
+                "check that the node is up, and check its address, cluster.ssh.port and the firewall",
+            ) from error
+        return transport
+
+    def _open_socket(self, hop: _Hop) -> socket.socket:
+        """Connect like ``socket.create_connection``, but let ``close`` abort the attempt."""
+        failure = OSError("interrupted")
+        for family, _, _, _, address in socket.getaddrinfo(hop.host, hop.port, type=socket.SOCK_STREAM):
+            if self._closed:
+                break
+            sock = None
+            try:
+                sock = socket.socket(family)
+                self.attach(sock)
+                sock.settimeout(self._timeout)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.connect(address)
+            except OSError as error:
+                failure = error
+                if sock is not None:
+                    sock.close()
+            else:
+                return sock
+        raise failure
+
+    def _monitor(self) -> None:
+        """Close the connection when the peer is silent. paramiko's own keepalives do not ask for a reply."""
+        packetizer = self._transport.packetizer
+        with closing(self):
+            while True:
+                self._transport.join(ALIVE_SECONDS)
+                if not self.is_open:
+                    return
+                if packetizer.unanswered >= ALIVE_COUNT:
+                    _log.info("%s: no response to %d SSH keepalives, disconnecting", self._label, ALIVE_COUNT)
+                    return
+                packetizer.unanswered += 1
+                threading.Thread(target=self._send_keepalive, name="ssh keepalive", daemon=True).start()
+
+    def _send_keepalive(self) -> None:
+        with suppress(*_SSH_ERRORS):
+            self._transport.global_request("keepalive@openssh.com")
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, paramiko.ChannelException):
+        return error.text
+    return str(error) or "the connection was closed"
+
+
+def _parse_jump_hosts(label: str, jump: str | None) -> list[_Hop]:
+    hops = []
+    for entry in jump.split(",") if jump else ():
+        try:
+            url = urlsplit(entry if "://" in entry else f"ssh://{entry}")
+            port = url.port or host_keys.SSH_PORT
+        except ValueError as error:
+            raise NodeUnreachable(f"{label}: invalid jump host {entry}", "write it as USER@HOST:PORT") from error
+        hops.append(_Hop(f"{label}: jump host {entry}", url.hostname or "", port, unquote(url.username or "")))
+    return hops
+
+
+def _exchange_keys(
+    sock: socket.socket | paramiko.Channel, trusted: Sequence[host_keys.HostKey], timeout: float
+) -> _Transport:
+    transport = _Transport(sock, packetizer_class=_Packetizer)
+    options = transport.get_security_options()
+    options.ciphers = _CIPHERS
+    options.digests = [name for name in options.digests if "sha2" in name]
+    # A host has keys of several types. Ask for a type that can be checked.
+    kinds = tuple("rsa-sha2" if key.kind == "ssh-rsa" else key.kind for key in trusted)
+    options.key_types = sorted(options.key_types, key=lambda name: not name.startswith(kinds))
+    transport.banner_timeout = transport.handshake_timeout = transport.auth_timeout = 2 * timeout
+    transport.start_client(timeout=timeout)
+    if not transport.initial_kex_done:
+        raise TimeoutError("the SSH handshake timed out")
+    return transport
+
+
+def _check_host_key(hop: _Hop, key: paramiko.PKey, trusted: Sequence[host_keys.HostKey], file: Path | None) -> None:
+    if any(known.fingerprint == key.fingerprint for known in trusted):
+        return
+    lines = [
+        f"{hop.label}: its host key {'has changed' if trusted else 'is unknown'}",
+        f"  offered now: {key.fingerprint} ({key.get_name()})",
+        *(f"  known_hosts: {known.fingerprint} ({known.kind})" for known in trusted),
+    ]
+    hint = "compare the fingerprint with the one on the node's console; if they match, add the key to"
+    attack = "; a changed key can be an attack" if trusted else ""
+    raise NodeUnreachable("\n".join(lines), f"{hint} {file or '~/.ssh/known_hosts'}{attack}")
+
+
+def _authenticate(hop: _Hop, transport: _Transport, key_file: Path | None) -> None:
+    failure: Exception | None = None
+    with closing(_configured_keys(hop, key_file) if key_file else _default_keys()) as keys:
+        for key in keys:
+            try:
+                transport.auth_publickey(hop.user or getpass.getuser(), key)
+            except paramiko.SSHException as error:
+                # sshd also disconnects after too many rejected keys.
+                if failure is None and not transport.is_active():
+                    raise
+                failure = failure or error
+            if transport.is_authenticated():
+                return
+    raise NodeUnreachable(
+        f"{hop.label} rejected the SSH key\n{failure or 'no key was found, or the login needs a second factor'}",
+        "add the public key to the user's authorized_keys on the node, or change cluster.ssh (user, key)",
+    ) from failure
+
+
+def _configured_keys(hop: _Hop, file: Path) -> Generator[paramiko.PKey, None, None]:
+    """Yield only the configured key, as with IdentitiesOnly. The agent signs for an encrypted or public key file."""
+    try:
+        yield from _keys_in_file(file)
+    except _KEY_ERRORS as error:
+        words = process.run(["ssh-keygen", "-l", "-f", str(file.expanduser())], deadline=_KEYGEN_SECONDS).stdout.split()
+        with closing(paramiko.Agent()) as agent:
+            matching = [key for key in agent.get_keys() if key.fingerprint.encode() in words]
+            yield from matching
+        if not matching:
+            reason = error.strerror if isinstance(error, OSError) else "it is encrypted or has an unsupported format"
+            raise NodeUnreachable(
+                f"{hop.label}: cannot load the SSH key {file}: {reason}",
+                f"check cluster.ssh.key, or load the key into the agent: ssh-add {file}",
+            ) from error
+
+
+def _default_keys() -> Generator[paramiko.PKey, None, None]:
+    with suppress(*_KEY_ERRORS), closing(paramiko.Agent()) as agent:
+        yield from agent.get_keys()
+    for name in _DEFAULT_KEYS:
+        with suppress(*_KEY_ERRORS):
+            yield from _keys_in_file(Path.home() / ".ssh" / name)
+
+
+def _keys_in_file(file: Path) -> Generator[paramiko.PKey, None, None]:
+    key = paramiko.PKey.from_path(file)
+    yield key
+    if key.public_blob is not None:  # the certificate in FILE-cert.pub was rejected, so offer the plain key
+        key.public_blob = None
+        yield key
+
+
+class _Packetizer(Packetizer):
+    # Leave rekeying to sshd. paramiko deadlocks if a channel closes during a key exchange that it started itself.
+    REKEY_BYTES = REKEY_PACKETS = 2**62
+
+    unanswered = 0
+    """The number of keepalives sent since the last packet arrived."""
+
+    def read_message(self) -> tuple[int, paramiko.Message]:
+        message = super().read_message()
+        self.unanswered = 0
+        return message
+
+
+class _Transport(paramiko.Transport):
+    packetizer: _Packetizer
+
+    def _parse_channel_open_success(self: Any, message: paramiko.Message) -> None:
+        channel, remote_id = self._channels.get(message.get_int()), message.get_bytes(4)
+        if channel is None:  # opening it timed out, and paramiko would leave it open on the node
+            self._send_message(paramiko.Message(cMSG_CHANNEL_CLOSE + remote_id))
+            return
+        channel.transport = _ChannelSender(self)
+        message.rewind()
+        super()._parse_channel_open_success(message)  # type: ignore[misc]
+
+
+class _ChannelSender:
+    """One channel's view of the transport, which sends nothing after the channel's CLOSE message.
+
+    In paramiko, a CLOSE can overtake another thread's data or EOF. sshd then drops the entire connection.
+    """
+
+    def __init__(self, transport: Any) -> None:
+        self._transport = transport
+        self._lock = threading.Lock()
+        self._closed = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def _send_user_message(self, message: paramiko.Message) -> None:
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = message.asbytes().startswith(cMSG_CHANNEL_CLOSE)
+            try:
+                self._transport._send_user_message(message)  # noqa: SLF001 - the method that channels call
+            except _SSH_ERRORS:
+                self._transport.close()
