@@ -404,7 +404,7 @@ def _run_plugin(plugin: ExecPlugin) -> _CachedCredentials:
     }
     name = plugin.argv[0]
     try:
-        result = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env)
+        result = process.run(plugin.argv, deadline=_PLUGIN_SECONDS, env=env, log_arguments=False)
     except FileNotFoundError as error:
         raise ConfigurationError(f"the credential plugin {name} was not found", plugin.hint) from error
     except (OSError, process.DeadlineExceeded) as error:
