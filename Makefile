@@ -1,61 +1,68 @@
-# drkit: what a developer or a new user types. `make` alone lists the targets.
+# `make` alone lists the targets.
 
 PYTHON_ENV := .venv/bin
 LOCK_ENV   := build/lock-venv
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo drill test fast lab disasters drills lint format bench lock clean
+.PHONY: help setup demo demo-database drill test test-all fast lab disasters drills lint format bench lock clean
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@tools/setup
 	@$(PYTHON_ENV)/python -m compileall -q drkit
 
-demo: setup ## a database is backed up, lost and restored; a whole cluster in containers is backed up, lost and brought back
-	@$(PYTHON_ENV)/python -m demo shop
+demo: setup ## back up a cluster in containers, destroy it and restore it
 	@if tools/engine; then \
 		$(PYTHON_ENV)/python -m demo cluster; \
 	else \
-		echo 'NOT SHOWN: the demonstration with a whole cluster, for what is said above' >&2; \
+		echo 'NOT SHOWN: the cluster needs Docker; showing a single database instead' >&2; \
+		$(PYTHON_ENV)/python -m demo shop; \
 	fi
 
-drill: setup ## the lab's PostgreSQL primary is killed, and the drill says how long users would have noticed
+demo-database: setup ## back up one PostgreSQL database, drop it and restore it; needs no Docker
+	@$(PYTHON_ENV)/python -m demo shop
+
+drill: setup ## kill the lab's PostgreSQL primary and measure how long users would have noticed
 	@tools/engine
 	@$(PYTHON_ENV)/python -m demo drill
 
-# Most tests of the lab wait for nodes to boot or to be missed: side by side they take as long as the longest.
-PYTEST := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup
+# More processes than cores, because many tests wait for servers.
+PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup
+LAB_CORE := tests/lab/test_lab_cluster.py tests/lab/test_lab_workload.py
 
-test: setup ## run all tests but disasters and drills (PYTEST_ARGS="-k name" to choose); the first time they build the lab's images
+test: lint ## what CI runs: lint, unit, contract and security tests, and the core of the lab
+	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
+	@$(PYTEST) --junit-xml=build/junit.xml -m 'not lab' tests/unit tests/contract tests/security
 	@if tools/engine; then \
-		$(PYTEST) -m 'not disaster and not drill' $(PYTEST_ARGS); \
+		$(PYTEST) --numprocesses=0 --junit-xml=build/junit-lab.xml $(LAB_CORE); \
 	else \
-		echo 'NOT TESTED: the container lab, for what is said above' >&2; \
-		$(PYTEST) -m 'not lab' $(PYTEST_ARGS); \
+		echo 'NOT TESTED: the container lab, which needs Docker' >&2; \
 	fi
 
-fast: setup ## run only the tests that need no Docker
+test-all: lint fast lab ## run everything except disasters and drills
+
+fast: setup ## run the tests that need no cluster (choose with PYTEST_ARGS="tests/unit -k name")
 	@$(PYTEST) -m 'not lab' $(PYTEST_ARGS)
 
-lab: setup ## run only the tests that need Docker
+lab: setup ## run the tests that need a cluster
 	@tools/engine
 	@$(PYTEST) -m 'lab and not disaster and not drill' $(PYTEST_ARGS)
 
-disasters: setup ## lose whole clusters and bring them back, in every way and killed on the way: half an hour
+disasters: setup ## destroy clusters and restore them in every mode, with interruptions
 	@tools/engine
 	@$(PYTEST) -m disaster $(PYTEST_ARGS)
 
-drills: setup ## run every shipped chaos scenario on the sample workload, in two labs side by side: three quarters of an hour
+drills: setup ## run every bundled drill scenario on the sample workload
 	@tools/engine
 	@$(PYTEST) --numprocesses=2 -m drill $(PYTEST_ARGS)
 
-lint: setup ## ruff, formatting and mypy
+lint: setup ## check style, formatting, layers and types
 	@$(PYTHON_ENV)/ruff check .
 	@$(PYTHON_ENV)/ruff format --check .
-	@$(PYTHON_ENV)/lint-imports --no-cache
+	@$(PYTHON_ENV)/lint-imports --no-cache --no-logo
 	@$(PYTHON_ENV)/mypy
 
 format: setup ## fix formatting and what ruff can fix safely

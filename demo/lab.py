@@ -102,4 +102,4 @@ def temporary_lab(leftovers: Leftovers, terminal: Terminal) -> Iterator[Lab]:
         lab.drkit("lab", "down", "--name", lab.name)
         leftovers.survivors = (*processes.stop_descendants(), *lab.remaining_resources())
         shutil.rmtree(leftovers.directory, ignore_errors=True)
-        leftovers.success_message = f"containers, volumes, networks and {leftovers.directory} removed"
+        leftovers.success_message = "containers and files removed"
