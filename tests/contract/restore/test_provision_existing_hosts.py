@@ -105,7 +105,7 @@ def test_incompatible_k3s_version_fails_preflight(
 
 
 @pytest.mark.parametrize("shared", ["127.0.0.2"], indirect=True)
-def test_live_cluster_fails_preflight_unless_confirmed_dead(shared: Infrastructure) -> None:
+def test_live_cluster_fails_preflight_unless_old_is_dead(shared: Infrastructure) -> None:
     with pytest.raises(PreflightFailed, match=r"old at 127\.0\.0\.1:6443") as refused:
         ProvisionSteps(shared).preflight("restore-1")
     assert "--old-is-dead" in refused.value.hint
