@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
@@ -52,20 +51,6 @@ class PipedProcess:
         except BrokenPipeError as error:
             raise self._exit_error() from error
 
-    def offer(self, block: bytes) -> bool:
-        """Write a block to stdin. Return False if the program has already exited successfully.
-
-        Raises:
-            RestoreFailed: the program failed.
-        """
-        try:
-            write_all(self._stdin.fileno(), memoryview(block))
-        except BrokenPipeError as error:
-            if self.child.wait() != 0:
-                raise self._exit_error() from error
-            return False
-        return True
-
     def finish(self) -> None:
         """Close stdin and wait for the program to exit.
 
@@ -75,12 +60,6 @@ class PipedProcess:
         self._stdin.close()
         if self.child.wait() != 0:
             raise self._exit_error()
-
-    def output(self) -> IO[bytes]:
-        """Return a duplicate of the program's stdout, which the caller must close."""
-        assert self.child.stdout is not None  # noqa: S101 - opened with output
-        widen_pipe(self.child.stdout.fileno())
-        return os.fdopen(os.dup(self.child.stdout.fileno()), "rb", buffering=0)
 
     def _exit_error(self) -> RestoreFailed:
         status = self.child.wait()

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import hashlib
 import json
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
 from drkit.common.errors import NoSuchPoint, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.common.state import workspace
 from drkit.points.descriptor import MAX_DESCRIPTOR_BYTES
+from drkit.postgres.database_access import CUSTOM_FORMAT
+from drkit.postgres.pg_restore import StoredDump
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Generator, Iterator, Mapping
     from contextlib import AbstractContextManager
     from pathlib import Path
 
@@ -53,20 +55,29 @@ def stream_archive(
     Raises:
         VerificationFailed: the archive does not match its checksum.
     """
+    with _attribute_errors_to(source), closing(checked_blocks(vault, source, task, opened)) as blocks:
+        for block in blocks:
+            write(block)
+
+
+def checked_blocks(
+    vault: Vault, source: SourceEntry, task: Task | None, opened: AbstractContextManager[VaultReader] | None
+) -> Generator[bytes]:
+    """Yield the blocks of an archive. See ``stream_archive``."""
     digest = hashlib.sha256()
     size = 0
     with _attribute_errors_to(source), opened or vault.open(source.archive) as reader:
         pending = b""
         while block := reader.read(_BLOCK_BYTES):
             if pending:
-                write(pending)
+                yield pending
             pending = block
             digest.update(block)
             size += len(block)
             if task is not None:
                 task.update(size, source.size)
         verify_checksum(source, size, digest.hexdigest())
-    write(pending)
+    yield pending
 
 
 @contextmanager
@@ -141,6 +152,24 @@ def read_json_archive(vaults: Mapping[str, Vault], source: SourceEntry) -> dict[
     if not isinstance(parsed, dict):
         raise VerificationFailed(f"{source.name}: the archive {source.archive} is not a JSON document")
     return parsed
+
+
+@contextmanager
+def open_stored_dump(
+    vault: Vault,
+    source: SourceEntry,
+    parent: Path,
+    task: Task | None,
+    opened: AbstractContextManager[VaultReader] | None = None,
+) -> Iterator[StoredDump]:
+    """Open a database's dump for pg_restore. Only a directory dump is written to disk, under ``parent``."""
+    prefetched = iter([opened])
+    with ExitStack() as stack:
+        if source.details["dump_format"] == CUSTOM_FORMAT:
+            dump = StoredDump(lambda: checked_blocks(vault, source, task, next(prefetched, None)), source.size)
+        else:
+            dump = StoredDump(stack.enter_context(unpack_dump(vault, source, parent, task, opened)), source.size)
+        yield stack.enter_context(closing(dump))
 
 
 @contextmanager

@@ -40,7 +40,9 @@ select set_config('role', 'none', false) from pg_db_role_setting s join pg_datab
  where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
    and (select rolsuper from pg_roles where rolname = session_user)"""
 _APPLY_SAFE_SETTINGS = (
-    "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items()) + _UNDO_DATABASE_ROLE
+    "set local statement_timeout = 0;"
+    + "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items())
+    + _UNDO_DATABASE_ROLE
 )
 
 

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.state import workspace
-from drkit.postgres import load_dump, parallel_copy, programs
+from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
+from drkit.postgres.pg_restore import LocalPgRestore
 from drkit.postgres.sql_session import StatementFailed
 
 if TYPE_CHECKING:
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
     import psycopg
 
     from drkit.common.errors import DrkitError
-    from drkit.common.piped_process import PipedProcess
     from drkit.postgres.connection import Dsn
+    from drkit.postgres.pg_restore import PgRestore
     from drkit.postgres.sql_session import ManagedSession, QueryResult, TableScan
 
 
@@ -187,13 +188,14 @@ class NetworkDatabase:
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
         program = programs.find_client("pg_dump", major, self.bin_dirs)
         with ExitStack() as stack:
+            dump = None
             if self.staging is None:
                 running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
             else:
                 dump = stack.enter_context(workspace(self.staging)) / "dump"
                 running = self._stage(program, dump, arguments)
             stack.callback(process.stop, running)
-            yield LocalDumpProcess(running, self.display_name, Path(program).name)
+            yield LocalDumpProcess(running, self.display_name, Path(program).name, dump)
 
     @property
     def database(self) -> str:
@@ -214,23 +216,14 @@ class NetworkDatabase:
         return replace(self, dsn=self.dsn.with_database(database))
 
     def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
-        self._pg_restore(major)
+        self.pg_restore(major)
 
-    def load_in_transaction(self, major: int, size: int) -> AbstractContextManager[PipedProcess]:  # noqa: ARG002 - reads until EOF
-        return load_dump.transaction_loader(self._pg_restore(major), self.dsn)
-
-    def load_in_sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[load_dump.SectionLoad]:  # noqa: ARG002 - reads until EOF
-        return load_dump.section_loader(parallel_copy.LocalSectionRunner(self._pg_restore(major), self.dsn, jobs))
-
-    def load_directory(self, major: int, dump: Path, mode_option: str) -> None:
-        load_dump.load_directory_dump(self._pg_restore(major), self.dsn, dump, mode_option)
+    def pg_restore(self, major: int) -> PgRestore:
+        return LocalPgRestore([programs.find_client("pg_restore", major, self.bin_dirs)], self.dsn)
 
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
         """Return false: a connection string does not identify the server behind it."""
         return False
-
-    def _pg_restore(self, major: int) -> list[str]:
-        return [programs.find_client("pg_restore", major, self.bin_dirs)]
 
     def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
         with libpq_environment(self.dsn) as (env, descriptors):
@@ -252,7 +245,9 @@ class NetworkDatabase:
 class LocalDumpProcess:
     """A ``DumpProcess`` on this machine."""
 
-    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str) -> None:
+    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
+        self.directory = directory
+        """The files of a directory dump."""
         self._child, self._label, self._name = child, label, name
         assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
         self._stderr = process.TailReader(child.stderr)
@@ -271,21 +266,10 @@ class LocalDumpProcess:
             raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{process.tail(self._stderr.text())}")
 
 
-class DumpLoader(Protocol):
-    """Loads a custom-format dump from a stream. Both methods raise ``RestoreFailed``."""
-
-    def write(self, block: bytes) -> None: ...
-
-    def finish(self) -> None:
-        """Complete the load and check that it succeeded."""
-        ...
-
-
 class DatabaseServer(Protocol):
     """A running server and a database to restore into, which need not exist yet.
 
-    In all methods, ``major`` is the higher of the server's and the dump's major version, and ``size`` is the dump's
-    size in bytes.
+    In all methods, ``major`` is the higher of the server's and pg_dump's major version.
     """
 
     @property
@@ -321,21 +305,7 @@ class DatabaseServer(Protocol):
         """
         ...
 
-    def load_in_transaction(self, major: int, size: int) -> AbstractContextManager[DumpLoader]:
-        """Start a load that leaves nothing behind if it is interrupted."""
-        ...
-
-    def load_in_sections(self, major: int, size: int, jobs: int) -> AbstractContextManager[DumpLoader]:
-        """Start a faster, non-atomic load into a database that is not in use."""
-        ...
-
-    def load_directory(self, major: int, dump: Path, mode_option: str) -> None:
-        """Load a local directory dump. Raises ``RestoreFailed``.
-
-        Args:
-            mode_option: ``--single-transaction`` or ``--jobs=…``.
-        """
-        ...
+    def pg_restore(self, major: int) -> PgRestore: ...
 
     def has_failed_over(self, error: DrkitError) -> bool:
         """Return whether the server was lost or replaced, so that the work can restart on its successor."""

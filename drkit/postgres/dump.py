@@ -1,25 +1,51 @@
-"""Stream a database with pg_dump, and take its fingerprint in the same snapshot."""
+"""Stream a database with pg_dump, and take its fingerprint from that stream.
+
+The catalog, read in the dump's snapshot, tells independently which tables and sequences the stream must contain.
+"""
 
 from __future__ import annotations
 
-import threading
+import os
+import re
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
 from drkit.common.errors import SourceFailed, StartAgain
-from drkit.postgres import fingerprints, system_catalog
-from drkit.postgres.sql_session import LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, StatementFailed
+from drkit.common.streams import background_stream, widen_pipe
+from drkit.postgres import dump_format, fingerprints, name_locks, system_catalog
+from drkit.postgres.database_access import LocalDumpProcess
+from drkit.postgres.dump_format import DumpReader, InvalidDump, UnknownDumpVersion
+from drkit.postgres.materialized_views import fingerprint_views
+from drkit.postgres.name_locks import LOCK_SECONDS
+from drkit.postgres.programs import major_version
+from drkit.postgres.source_settings import read_source_settings
+from drkit.postgres.sql_session import (
+    DEADLOCK,
+    LOCK_NOT_AVAILABLE,
+    SERIALIZATION_FAILURE,
+    UNDEFINED_SCHEMA,
+    UNDEFINED_TABLE,
+    StatementFailed,
+)
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
+
     from drkit.postgres.database_access import DumpProcess, DumpSource
-    from drkit.postgres.sql_session import ManagedSession
+    from drkit.postgres.dump_format import Toc
+    from drkit.postgres.source_settings import SourceSettings
+    from drkit.postgres.sql_session import ManagedSession, RowTotals
 
 
-_LOCK_SECONDS = 10
-_LOCK_BATCH_SIZE = 500
+_BLOCK = 1024 * 1024
+_GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003
+_BUSY_STATES = (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, UNDEFINED_SCHEMA, SERIALIZATION_FAILURE, DEADLOCK)
+_SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")
 
 
 class TablesBusy(StartAgain):
@@ -38,124 +64,188 @@ class DumpFacts:
     properties: system_catalog.Properties
     session: dict[str, str]
     """The session settings that affect the dump's text."""
+    settings: SourceSettings
+    warnings: list[str]
     clock_offset_seconds: float
     server_identity: str
 
 
-@dataclass
 class DatabaseDump:
     """A running dump, created by ``start_dump``. The caller must ``close`` it."""
 
-    access: DumpSource
-    server: system_catalog.ServerFacts
-    content: bool
-    _session: ManagedSession
-    _settings: dict[str, str]
-    _producer: DumpProcess | None = None
-    _cleanup: ExitStack = field(default_factory=ExitStack)
-    _counter: threading.Thread | None = None
-    _fingerprint: fingerprints.Fingerprint = field(default_factory=dict)
-    _roles: list[str] = field(default_factory=list)
-    _properties: system_catalog.Properties = field(default_factory=dict)
-    _count_error: Exception | None = None
+    def __init__(self, access: DumpSource, session: ManagedSession, cleanup: ExitStack, *, content: bool) -> None:
+        self.access = access
+        self._session, self._cleanup, self._content = session, cleanup, content
+        self._fingerprint: fingerprints.Fingerprint = {}
+        self._warnings: list[str] = []
+        session.execute("set statement_timeout = 0")
+        self._output_settings = system_catalog.read_output_settings(session)
+        fingerprints.prepare_session(session)
+        self.server = system_catalog.read_server_facts(session, time.time())
+        self._client_version = self.server.version
+        self._is_privileged = name_locks.can_lock_schemas(session)
+        snapshot = self._take_snapshot()
+        self._tables = system_catalog.list_tables(session)
+        self._sequences = system_catalog.list_sequences(session)
+        self._roles = system_catalog.list_required_roles(session)
+        self._properties = system_catalog.read_properties(session)
+        self._settings = read_source_settings(session)
+        self._producer = self._start_pg_dump(snapshot)
+        # The program's pipe is closed when it is stopped, while the thread may still be reading.
+        incoming = os.dup(self._producer.fileno())
+        stop_producer = cleanup.pop_all().close
+        cleanup.callback(os.close, incoming)
+        self._stream = cleanup.enter_context(
+            background_stream(partial(self._inspect, incoming), stop_producer, self._finish_producer)
+        )
 
     def fileno(self) -> int:
-        assert self._producer is not None  # noqa: S101 - set by _begin()
-        return self._producer.fileno()
+        return self._stream.fileno()
 
     def finish(self) -> None:
-        """Wait for pg_dump and the row counts. Raises ``SourceFailed`` if either failed."""
-        assert self._producer is not None  # noqa: S101 - set by _begin()
+        """Wait for pg_dump and complete the fingerprint. Raises ``SourceFailed`` if either fails."""
+        self._stream.finish()
         try:
-            self._producer.finish()
-        except SourceFailed as error:
-            # A failed count aborts the transaction, and with it the snapshot: then the count has the real cause.
-            if self._count_error is None or "SET TRANSACTION SNAPSHOT" not in error.message:
-                raise self._classify_error(error) from None
-        assert self._counter is not None  # noqa: S101 - set by _begin()
-        self._counter.join()
-        if self._count_error is not None:
-            raise SourceFailed(
-                f"{self.access.display_name}: counting rows failed: {self._count_error}"
-            ) from self._count_error
+            from_stream = self._stream.details() or fingerprints.take_fingerprint(self._session, content=True)
+            self._fingerprint = {
+                **from_stream,
+                "large_objects": fingerprints.count_large_objects(self._session),
+                "materialized_views": fingerprint_views(self._session, can_switch_role=self._is_privileged),
+            }
+            self._session.execute("rollback")
+        except StatementFailed as error:
+            raise SourceFailed(f"{self.access.display_name}: taking the fingerprint failed: {error}") from error
 
     def facts(self) -> DumpFacts:
         """Return the metadata for the descriptor. Valid after ``finish``."""
+        server, warnings = self.server, list(self._warnings)
+        if unlogged := [table.name for table in self._tables if table.unlogged_on_standby]:
+            warnings.append(f"a standby has no rows of unlogged tables; these will be empty: {', '.join(unlogged)}")
+        if (client := major_version(self._client_version)) != server.major:
+            warnings.append(
+                f"PostgreSQL {server.major} was dumped with pg_dump {client}, so a restore needs pg_restore {client};"
+                f" install the matching programs (Debian: postgresql-client-{server.major})"
+            )
         return DumpFacts(
             proof=self._fingerprint,
-            versions={"postgresql": self.server.version, "extensions": self.server.extensions},
+            versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
             roles=self._roles,
-            encoding=self.server.encoding,
-            disk_bytes=self.server.disk_bytes,
+            encoding=server.encoding,
+            disk_bytes=server.disk_bytes,
             properties=self._properties,
-            session=self._settings,
-            clock_offset_seconds=self.server.clock_offset_seconds,
-            server_identity=self.server.identity or self.access.address,
+            session=self._output_settings,
+            settings=self._settings,
+            warnings=[f"{self.access.display_name}: {warning}" for warning in warnings],
+            clock_offset_seconds=server.clock_offset_seconds,
+            server_identity=server.identity or self.access.address,
         )
 
     def abort(self) -> None:
         """Make the dump fail now, for a server that disappeared silently. Thread-safe."""
+        self._producer.abort()
         self._session.cancel()
-        if self._producer is not None:
-            self._producer.abort()
 
     def close(self) -> None:
         self._cleanup.close()
-        self._session.cancel()
-        if self._counter is not None:
-            self._counter.join()
-        self._session.close()
 
-    def _begin(self) -> None:
-        """Export a snapshot, lock all tables, and start pg_dump and the row counts."""
-        if system_catalog.is_replay_paused(self._session):
+    def _take_snapshot(self) -> str:
+        """Export a snapshot, and lock its names to their objects."""
+        session, label = self._session, self.access.display_name
+        if system_catalog.is_replay_paused(session):
             raise SourceFailed(
-                f"{self.access.display_name}: WAL replay is paused on this standby, so the backup would be stale",
+                f"{label}: WAL replay is paused on this standby, so the backup would be stale",
                 "resume replay (select pg_wal_replay_resume()), or back up the primary",
             )
-        self._session.execute("begin isolation level repeatable read, read only")
-        row = self._session.execute("select pg_catalog.pg_export_snapshot()").fetchone()
-        assert row is not None  # noqa: S101 - a function call has one row
-        self._fingerprint = fingerprints.read_sequences(self._session)
-        self._roles = system_catalog.list_required_roles(self._session)
-        self._properties = system_catalog.read_properties(self._session)
-        self._lock_tables(system_catalog.list_tables(self._session))
-        if rewritten := system_catalog.list_rewritten_tables(self._session):
-            raise TablesBusy(
-                f"{self.access.display_name}: tables were truncated or rewritten "
-                f"as the dump started: {', '.join(rewritten)}"
-            )
-        arguments = [f"--snapshot={row[0]}", f"--lock-wait-timeout={_LOCK_SECONDS * 1000}", "--no-password"]
+        session.execute(f"begin isolation level repeatable read, read {'write' if self._is_privileged else 'only'}")
+        ((snapshot,),) = session.execute("select pg_catalog.pg_export_snapshot()")
+        if replaced := name_locks.lock_names(session, schemas=self._is_privileged):
+            raise TablesBusy(f"{label}: relations were replaced as the dump started: {', '.join(replaced)}")
+        if rewritten := system_catalog.list_rewritten_tables(session):
+            raise TablesBusy(f"{label}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}")
+        return str(snapshot)
+
+    def _start_pg_dump(self, snapshot: str) -> DumpProcess:
+        arguments = [f"--snapshot={snapshot}", f"--lock-wait-timeout={LOCK_SECONDS * 1000}", "--no-password"]
         # Otherwise the database's own settings choose both.
         arguments += [f"--role={system_catalog.current_role(self._session)}", f"--encoding={self.server.encoding}"]
+        # Hashes and collations can send a row to another partition on the target.
+        arguments.append("--load-via-partition-root")
         try:
-            self._producer = self._cleanup.enter_context(self.access.dump(self.server.major, arguments))
+            return self._cleanup.enter_context(self.access.dump(self.server.major, arguments))
         except SourceFailed as error:
             raise self._classify_error(error) from None
-        self._counter = threading.Thread(target=self._count, name=f"count {self.access.display_name}", daemon=True)
-        self._counter.start()
 
-    def _lock_tables(self, names: list[str]) -> None:
-        """Take ACCESS SHARE locks like pg_dump, so that a DROP waits until the rows are counted."""
-        self._session.execute(f"set local lock_timeout = '{_LOCK_SECONDS}s'")
-        for offset in range(0, len(names), _LOCK_BATCH_SIZE):
-            batch = ", ".join(f"only {name}" for name in names[offset : offset + _LOCK_BATCH_SIZE])
-            self._session.execute(f"lock table {batch} in access share mode")
-        self._session.execute("set local lock_timeout = 0")
-
-    def _count(self) -> None:
+    def _finish_producer(self) -> None:
         try:
-            self._fingerprint = {
-                **self._fingerprint,
-                **fingerprints.take_fingerprint(self._session, content=self.content),
-            }
-        except Exception as error:  # noqa: BLE001 - re-raised by finish()
-            self._count_error = error
+            self._producer.finish()
+        except SourceFailed as error:
+            raise self._classify_error(error) from None
+
+    def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> fingerprints.Fingerprint:
+        """Pass the dump on, and return its tables and sequences, or nothing if its format is unknown."""
+        blocks = _pass_on(incoming, write)
+        directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
+        reader = DumpReader(blocks if directory is None else [(directory / "toc.dat").read_bytes()])
+        try:
+            toc = reader.read_toc()
+            self._client_version = toc.client_version
+            return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
+        except UnknownDumpVersion as error:
+            self._warnings.append(f"{error}: update drkit, or restore with --into and pg_restore")
+            return {}
+        except InvalidDump as error:
+            raise SourceFailed(f"{self.access.display_name}: pg_dump's output is incomplete: {error}") from error
+        finally:
+            for _ in blocks:
+                pass
+
+    def _count_rows(self, toc: Toc, reader: DumpReader, directory: Path | None) -> dict[str, Any]:
+        totals = {table.name: fingerprints.new_totals(table, content=self._content) for table in self._tables}
+        expected = {b"%d" % table.oid: table.name for table in self._tables if not table.unlogged_on_standby}
+        data = (entry for entry in toc.entries if entry.kind == dump_format.TABLE_DATA)
+        names = {entry.id: expected[entry.oid] for entry in data if entry.oid in expected}
+        by_id = {number: totals[name] for number, name in names.items()}
+        found = reader.count_rows(by_id) if directory is None else _count_files(toc, directory, by_id)
+        if missing := set(expected.values()).difference(names.get(number) for number in found):
+            raise InvalidDump(f"tables are missing: {', '.join(sorted(missing))}")
+        return fingerprints.table_fingerprints(self._tables, totals)
+
+    def _read_sequences(self, toc: Toc) -> dict[str, Any]:
+        oids = {entry.id: entry.oid for entry in toc.entries}
+        dumped = {
+            oids.get(entry.dependencies[0]): entry.definition
+            for entry in toc.entries
+            if entry.kind == dump_format.SEQUENCE_SET and entry.dependencies
+        }
+        states = {}
+        for name, step, oid in self._sequences:
+            state = _SETVAL.search(dumped.get(b"%d" % oid, b""))
+            if state is None:
+                raise InvalidDump(f"sequence {name} is missing")
+            states[name] = [int(state[1]), state[2] == b"true", step]
+        return states
 
     def _classify_error(self, error: SourceFailed) -> SourceFailed:
         if "LOCK TABLE" in error.message and "timeout" in error.message:
             return TablesBusy(f"{self.access.display_name}: tables stayed locked by other sessions\n{error.message}")
         return error
+
+
+def _pass_on(incoming: int, write: Callable[[bytes], None]) -> Iterator[bytes]:
+    widen_pipe(incoming)
+    while block := os.read(incoming, _BLOCK):
+        write(block)
+        yield block
+        if len(block) < _GATHER_BYTES:  # pg_dump writes 4 kB at a time, and each block has a fixed cost
+            time.sleep(_GATHER_SECONDS)
+
+
+def _count_files(toc: Toc, directory: Path, totals: Mapping[int, RowTotals]) -> set[int]:
+    for entry in toc.entries:
+        if entry.id in totals:
+            with (directory / entry.file_name).open("rb") as file:
+                dump_format.add_rows(iter(partial(file.read, _BLOCK), b""), totals[entry.id])
+    return set(totals)
 
 
 def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
@@ -170,22 +260,14 @@ def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
         PreflightFailed: no compatible pg_dump is installed.
     """
     session = access.connect()
-    dump: DatabaseDump | None = None
+    cleanup = ExitStack()
+    cleanup.callback(session.close)
+    cleanup.callback(session.cancel)
     try:
-        settings = system_catalog.read_output_settings(session)
-        fingerprints.prepare_session(session)
-        server = system_catalog.read_server_facts(session, time.time())
-        dump = DatabaseDump(access, server, content, session, settings)
-        dump._begin()  # noqa: SLF001 - this function is its constructor
+        return DatabaseDump(access, session, cleanup, content=content)
     except BaseException as error:
-        if dump is not None:
-            dump.close()
-        else:
-            session.close()
+        cleanup.close()
         if isinstance(error, StatementFailed):
-            busy = error.sqlstate in (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE)
-            raise (TablesBusy if busy else SourceFailed)(
-                f"{access.display_name}: {process.tail(str(error))}"
-            ) from error
+            kind = TablesBusy if error.sqlstate in _BUSY_STATES else SourceFailed
+            raise kind(f"{access.display_name}: {process.tail(str(error))}") from error
         raise
-    return dump

@@ -3,7 +3,7 @@
 A query on another role's table is not safe, not even ``select count(*)``: the planner evaluates the constant parts of
 index expressions, predicates and statistics, and calls the owner's functions with the session's privileges. Checking
 for such objects first does not help, since the owner can add an index at any moment. ``COPY table TO`` is not planned,
-applies no casts and refuses views, so drkit reads tables with it, as pg_dump does.
+applies no casts and refuses views. A backup counts the rows in pg_dump's output, and reads no table itself.
 """
 
 from __future__ import annotations
@@ -11,20 +11,27 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from drkit.postgres import system_catalog
-from drkit.postgres.sql_session import TableScan
+from drkit.postgres.materialized_views import compare_views
+from drkit.postgres.source_settings import set_statement
+from drkit.postgres.sql_session import RowTotals, TableScan, order_by_name, quote_identifier, quote_literal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from drkit.postgres.sql_session import ManagedSession, SqlSession
+    from drkit.postgres.system_catalog import CatalogTable
 
 
 Fingerprint = dict[str, Any]
-"""``{"tables": {name: {"rows", "checksum"?}}, "sequences": {name: [last, used, step]}, "large_objects": count}``"""
+"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?}``), ``sequences`` (name: ``[last, used, step]``),
+``large_objects`` (their number) and ``materialized_views`` (name: digest)."""
+_CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
 _CANONICAL_SETTINGS = (
+    "set statement_timeout = 0",
     "set search_path = ''",
+    "set jit = off",
     "set datestyle = 'ISO, YMD'",
     "set intervalstyle = 'postgres'",
     "set timezone = 'UTC'",
@@ -44,18 +51,7 @@ _CANONICAL_SETTINGS = (
 _BATCH = 50
 """Tables per round trip. Their statements fit into a pipe's buffer, so sending them never waits for the results."""
 
-# A table is "own" if table, schema and database all belong to the user: then no other role can change or replace it.
-_TABLES = """
-select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname),
-       (select pg_catalog.quote_ident(a.attname) from pg_catalog.pg_attribute a
-         where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''
-         order by a.attlen < 0, a.attnum limit 1),
-       c.relowner = d.datdba and pg_catalog.pg_get_userbyid(d.datdba) = session_user
-           and pg_catalog.pg_get_userbyid(n.nspowner) in (session_user, 'pg_database_owner')
-  from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-  join pg_catalog.pg_database d on d.datname = pg_catalog.current_database()
- where c.relkind = 'r'
-"""
+_FORCED_ROW_SECURITY = "select oid::regclass::text from pg_class where relforcerowsecurity and row_security_active(oid)"
 
 
 def prepare_session(session: SqlSession) -> None:
@@ -64,39 +60,100 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(session: ManagedSession, *, content: bool) -> Fingerprint:
-    """Count table rows and large objects. Call ``prepare_session`` first.
+def take_fingerprint(session: ManagedSession, *, content: bool, encoding: str = "SQL_ASCII") -> Fingerprint:
+    """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
         content: also compute a checksum of each table.
+        encoding: the encoding in which rows are hashed. The default means no conversion.
     """
-    scan = checksum_tables if content else count_rows
-    tables = scan(session, system_catalog.list_tables(session))
-    return {
-        "tables": dict(sorted(tables.items())),
-        "large_objects": _scalar(session, "select count(*) from pg_catalog.pg_largeobject_metadata"),
+    tables = system_catalog.list_tables(session)
+    totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
+    readable = [table for table in tables if not table.unlogged_on_standby]
+    scans = {
+        table.name: _table_scan(table, totals[table.name], encoding)
+        for table in readable
+        if content or table.has_planned_code
     }
+    for batch in batches(list(scans)):
+        session.scan([scans[name] for name in batch])
+    for batch in batches([table.name for table in readable if table.name not in scans]):
+        queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
+        for index, rows in session.execute(" union all ".join(queries)):
+            totals[batch[index]].rows = rows
+    return {"tables": table_fingerprints(tables, {**totals, **scans}), "large_objects": count_large_objects(session)}
+
+
+def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableScan:
+    columns = f"({quote_identifier(table.columns[0])})" if table.columns and totals.checksum is None else ""
+    statement = f"copy {table.name} {columns} to stdout (encoding {quote_literal(encoding)})"
+    return TableScan(statement=statement, checksum=totals.checksum, order=totals.order)
+
+
+def new_totals(table: CatalogTable, *, content: bool) -> RowTotals:
+    """Return empty totals for a table. A restore may change the order of inherited columns."""
+    return RowTotals(checksum=0 if content else None, order=order_by_name(table.columns) if table.inherits else ())
+
+
+def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowTotals]) -> dict[str, dict[str, Any]]:
+    """Return the ``tables`` part of a fingerprint."""
+    result: dict[str, dict[str, Any]] = {}
+    for table in sorted(tables):
+        result[table.name] = {"rows": totals[table.name].rows}
+        if totals[table.name].checksum is not None:
+            result[table.name]["checksum"] = f"{_CHECKSUM_PREFIX}{totals[table.name].checksum}"
+        if table.partition_of:
+            result[table.name]["partition_of"] = table.partition_of
+    return result
+
+
+def count_large_objects(session: SqlSession) -> int:
+    """Return the number of large objects in the database."""
+    ((count,),) = session.execute("select count(*) from pg_catalog.pg_largeobject_metadata")
+    return int(count)
+
+
+def compare_restored(session: ManagedSession, details: Mapping[str, Any], missing: Collection[str] = ()) -> list[str]:
+    """Describe how a restored database differs from the fingerprint in a dump's details.
+
+    Args:
+        missing: the tables and sequences whose data was refused, which has been reported already.
+    """
+    expected = details["proof"]
+    content = any("checksum" in table for table in expected["tables"].values())
+    prepare_session(session)
+    session.execute("begin")
+    session.execute(set_statement(details["session"], local=True))
+    for (name,) in session.execute(_FORCED_ROW_SECURITY).fetchall():  # reverted by the rollback
+        session.execute(f"alter table {name} no force row level security")
+    actual = {**take_fingerprint(session, content=content, encoding=details["encoding"]), **read_sequences(session)}
+    session.execute("rollback")
+    tables = dict(expected["tables"])
+    for name in tables.keys() & missing:
+        tables[name] = {**tables[name], "rows": 0, **({"checksum": f"{_CHECKSUM_PREFIX}0"} if content else {})}
+        actual["tables"].setdefault(name, tables[name])
+    sequences = {name: state for name, state in expected["sequences"].items() if name not in missing}
+    return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
+
+
+def compare_restored_views(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+    """Return warnings about the materialized views of a restored database. Call ``compare_restored`` first."""
+    views = details.get("proof", {}).get("materialized_views")
+    if not views:
+        return []
+    session.execute(set_statement({"lc_monetary": details["session"]["lc_monetary"]}, local=False))
+    return compare_views(session, views)
 
 
 def read_sequences(session: SqlSession) -> Fingerprint:
-    """Return ``last_value``, ``is_called`` and the increment of each sequence that does not cycle.
-
-    Sequences ignore snapshots (PostgreSQL, "Sequence Manipulation Functions"). They are read before the dump starts, so
-    the dumped values are equal or further ahead.
-    """
-    steps = dict(system_catalog.list_sequences(session))
+    """Return ``last_value``, ``is_called`` and the increment of each sequence that does not cycle."""
+    steps = {name: step for name, step, _ in system_catalog.list_sequences(session)}
     states: dict[str, Any] = {}
     for batch in batches(list(steps)):
         queries = (f"select {number}, last_value, is_called from {name}" for number, name in enumerate(batch))  # noqa: S608 - quoted by the server
         for number, last, used in session.execute(" union all ".join(queries)):
             states[batch[number]] = [int(last), bool(used), steps[batch[number]]]
     return {"sequences": dict(sorted(states.items()))}
-
-
-def _scalar(session: SqlSession, statement: str) -> int:
-    row = session.execute(statement).fetchone()
-    assert row is not None  # noqa: S101 - an aggregate has one row
-    return int(row[0])
 
 
 def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
@@ -108,13 +165,23 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
             problems.append(f"table {name} is missing (expected {before[name]['rows']} rows)")
         elif name not in before:
             problems.append(f"table {name} was not expected ({after[name]['rows']} rows)")
-        elif before[name]["rows"] != after[name]["rows"]:
-            problems.append(f"table {name} has {after[name]['rows']} rows, expected {before[name]['rows']}")
-        elif {"checksum"} <= before[name].keys() & after[name].keys() and before[name]["checksum"] != after[name][
-            "checksum"
-        ]:
-            problems.append(f"table {name} has a different checksum")
+    groups: dict[str, list[str]] = {}
+    for name in sorted(before.keys() & after.keys()):  # a restore may move rows between partitions
+        groups.setdefault(before[name].get("partition_of", [name])[-1], []).append(name)
+    for root, names in groups.items():
+        (rows, checksum), (actual_rows, actual_checksum) = _add_up(before, names), _add_up(after, names)
+        if rows != actual_rows:
+            problems.append(f"table {root} has {actual_rows} rows, expected {rows}")
+        elif None not in (checksum, actual_checksum) and checksum != actual_checksum:
+            problems.append(f"table {root} has a different checksum")
     return problems + _diff_sequences_and_large_objects(expected, actual)
+
+
+def _add_up(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
+    rows, checksums = sum(tables[name]["rows"] for name in names), [tables[name].get("checksum") for name in names]
+    if len(names) == 1 or None in checksums:
+        return rows, checksums[0]
+    return rows, sum(int(checksum.removeprefix(_CHECKSUM_PREFIX)) for checksum in checksums)
 
 
 def _diff_sequences_and_large_objects(expected: Fingerprint, actual: Fingerprint) -> list[str]:
@@ -139,48 +206,7 @@ def _is_behind(actual: list[Any], expected: list[Any]) -> bool:
     return direction * next_value(actual) < direction * next_value(expected)
 
 
-def checksum_tables(session: ManagedSession, names: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Return row count and checksum of each table, by quoted name."""
-    target = _stdout_target(session)
-    scans = {name: TableScan(statement=f"copy {name} to {target}", checksum=0) for name in names}
-    _run_scans(session, scans)
-    return {name: {"rows": scan.rows, "checksum": f"md5-64-sum:{scan.checksum}"} for name, scan in scans.items()}
-
-
-def count_rows(session: ManagedSession, names: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Return the row count of each table, by quoted name."""
-    superuser = session.execute("select pg_catalog.current_setting('is_superuser')").fetchone() == ("on",)
-    target = "'/dev/null' (encoding 'SQL_ASCII')" if superuser else _stdout_target(session)
-    tables = {name: (column, is_own) for name, column, is_own in session.execute(_TABLES)}
-    own_tables, scans = [], {}
-    for name in names:
-        column, is_own = tables.get(name, (None, False))
-        if is_own and not superuser:  # a query avoids the transfer
-            own_tables.append(name)
-        else:
-            columns = f"({column})" if column else ""
-            scans[name] = TableScan(statement=f"copy {name} {columns} to {target}")
-    _run_scans(session, scans)
-    totals = {name: {"rows": scan.rows} for name, scan in scans.items()}
-    for batch in batches(own_tables):
-        queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
-        totals |= {batch[index]: {"rows": rows} for index, rows in session.execute(" union all ".join(queries))}
-    return totals
-
-
 def batches(names: Sequence[str]) -> Iterator[Sequence[str]]:
     """Split names into groups that share one round trip to the server."""
     for offset in range(0, len(names), _BATCH):
         yield names[offset : offset + _BATCH]
-
-
-def _run_scans(session: ManagedSession, scans: dict[str, TableScan]) -> None:
-    for batch in batches(list(scans)):
-        session.scan([scans[name] for name in batch])
-
-
-def _stdout_target(session: ManagedSession) -> str:
-    # Equal rows must have equal bytes in databases of different encodings; SQL_ASCII cannot be converted.
-    if session.execute("select pg_catalog.getdatabaseencoding()").fetchone() == ("SQL_ASCII",):
-        return "stdout (encoding 'SQL_ASCII')"
-    return "stdout (encoding 'UTF8')"

@@ -1,180 +1,233 @@
-"""Load a dump with pg_restore, in one transaction or in sections.
+"""Load a dump: in one transaction, or in sections that restore everything that PostgreSQL accepts.
 
-A load in one transaction leaves nothing behind if it is interrupted. A load in sections is faster: it creates the
-tables, loads the rows, then builds indexes and constraints in parallel. If it is interrupted, the restore
-drops the staging database.
+The sections are tables, rows, indexes (with ``pg_restore --jobs``) and the rest. Rows are streamed, so no unencrypted
+copy is written to disk. If constraints reject rows, the rows are loaded first and the constraints are added afterwards.
 """
 
 from __future__ import annotations
 
 import re
-from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Protocol
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
-from drkit.common import process
-from drkit.common.errors import RestoreFailed
-from drkit.common.piped_process import PipedProcess
-from drkit.postgres.connection import libpq_environment
+from drkit.postgres import pg_restore, row_obstacles
+from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA
+from drkit.postgres.source_settings import owner_settings, set_statement
+from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
+    from collections.abc import Mapping, Sequence
 
-    from drkit.postgres.connection import Dsn
-
-
-LOAD_TIMEOUT_SECONDS = 24 * 3600.0
-
-SESSION_OPTIONS = "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"
-
-PRE_DATA_OPTIONS = ("--section=pre-data", "--no-privileges")
-DATA_OPTIONS = ("--section=data",)
-POST_DATA_OPTIONS = ("--section=post-data", "--no-privileges")
-"""Privileges are restored last, because an owner may have revoked their own."""
-_PRIVILEGES = re.compile(r"^\d+; \d+ \d+ (DEFAULT )?ACL ")
-"""Matches the ACL entries of ``pg_restore --list``."""
+    from drkit.postgres.dump_format import TocEntry
+    from drkit.postgres.pg_restore import PgRestore, RestoreError, StoredDump
+    from drkit.postgres.sql_session import SqlSession
 
 
-def pg_restore_command(program: Sequence[str], database: str, extra: Sequence[str] = ()) -> list[str]:
-    """Return a pg_restore command line. All connection parameters but the database come from the environment."""
-    name = database.replace("\\", "\\\\").replace("'", "\\'")
-    return [*program, "--exit-on-error", "--no-password", f"--dbname=dbname='{name}'", *extra]
+_PRIVILEGES = ("ACL", "DEFAULT ACL")
+"""Restored last, because an owner may have revoked their own."""
+_PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
+_EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
+_EVALUATING_TABLE = re.compile(rb"GENERATED ALWAYS AS \(|\nPARTITION BY ")
+_EMPTY_PATH = b"\nset local search_path = '';\n"
+_CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
+_TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
+_RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
 
 
-@contextmanager
-def restore_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
-    """Yield the environment and file descriptors for pg_restore, including ``SESSION_OPTIONS``."""
-    with libpq_environment(dsn) as (env, descriptors):
-        yield {**env, "PGOPTIONS": f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()}, descriptors
+@dataclass(frozen=True, kw_only=True)
+class RefusedObject:
+    """Something that PostgreSQL did not restore, with its reason and the statement to repeat."""
+
+    what: str
+    reason: str
+    statement: str
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.reason}"
 
 
-@contextmanager
-def transaction_loader(program: Sequence[str], dsn: Dsn) -> Iterator[PipedProcess]:
-    """Start pg_restore to load a custom-format dump from stdin in one transaction."""
-    with restore_environment(dsn) as (env, descriptors):
-        sink = PipedProcess(
-            pg_restore_command(program, dsn.database, ["--single-transaction"]), env, descriptors, name="pg_restore"
+@dataclass(kw_only=True)
+class LoadResult:
+    """How a loaded database differs from its dump."""
+
+    refused: list[RefusedObject] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    missing: list[str] = field(default_factory=list)
+    """The tables and sequences of the fingerprint whose data was refused."""
+
+    @property
+    def refused_extensions(self) -> list[RefusedObject]:
+        return [item for item in self.refused if item.what.startswith("extension ")]
+
+
+def hide_credentials(statement: str) -> str:
+    """Remove passwords and connection strings from a statement that is shown to the user."""
+    return _CREDENTIALS.sub(r"\1 '…'", statement)
+
+
+class DumpLoad:
+    """One load of a dump into an empty database. Failures of the server raise ``RestoreFailed``.
+
+    Args:
+        session: a session in that database, with an empty search path.
+        details: the dump's details from the descriptor.
+    """
+
+    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: Mapping[str, Any]) -> None:
+        self._dump, self._program, self._session, self._details = dump, program, session, details
+        self._toc = dump.toc
+        self._entries = {entry.id: entry for entry in dump.toc.entries}
+        self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
+        missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
+        self.result = LoadResult(
+            warnings=[f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
         )
-    try:
-        yield sink
-    finally:
-        sink.stop()
 
+    def try_in_transaction(self) -> bool:
+        """Load everything or nothing, and return whether PostgreSQL accepted it."""
+        if not any(entry.has_data for entry in self._toc.entries):
+            self._dump.verify()
+        entries = [self._adapt(entry) for entry in self._toc.entries]
+        status, stderr = self._dump.run(self._program, entries, "--single-transaction")
+        if status != 0 and not pg_restore.is_refusal(stderr):
+            raise pg_restore.restore_error(status, stderr)
+        return status == 0
 
-@contextmanager
-def script_converter(program: Sequence[str], env: dict[str, str]) -> Iterator[PipedProcess]:
-    """Start pg_restore to convert a custom-format dump on stdin into a data script on stdout."""
-    sink = PipedProcess([*program, "--data-only", "--file=-"], env, output=True, name="pg_restore")
-    try:
-        yield sink
-    finally:
-        sink.stop()
+    def create_tables(self) -> None:
+        """Restore everything that precedes the rows."""
+        # An administrator may have prepared a schema for extensions.
+        prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
+        entries = self._section(PRE_DATA)
+        skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
+        self._report(self._run([entry for entry in entries if entry.id not in skipped]))
 
+    def fill_tables(self, *, jobs: int) -> None:
+        """Restore the rows and everything that follows them."""
+        data = self._section(DATA)
+        if self._dump.is_directory:
+            data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
+        self._report(self._reload_refused_rows(self._run(data)))
+        self._dump.verify()
+        rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
+        self._report(self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)]))
 
-def load_directory_dump(
-    program: Sequence[str], dsn: Dsn, dump: Path, mode_option: str = "--single-transaction"
-) -> None:
-    """Load a directory dump, atomically unless ``mode_option`` is ``--jobs=…``.
+    def drop_objects(self) -> None:
+        """Drop the dump's objects. Extensions stay, because an administrator may have prepared them."""
+        for entry in reversed(self._toc.entries):
+            statement = self._toc.text(entry.drop).strip()
+            if statement.startswith("DROP ") and entry.kind not in ("DATABASE", "EXTENSION"):
+                if entry.kind == "SUBSCRIPTION":  # otherwise DROP would remove the slot on the publisher
+                    name = quote_identifier(self._toc.text(entry.tag))
+                    try_statement(self._session, f"alter subscription {name} set (slot_name = none)")
+                if try_statement(self._session, statement) and entry.kind != "SCHEMA":
+                    try_statement(self._session, statement.removesuffix(";") + " cascade")
+        tables = "select t::regclass::text, c from pg_extension, unnest(extconfig, extcondition) as config (t, c)"
+        for table, condition in self._session.execute(tables).fetchall():
+            try_statement(self._session, f"delete from {table} {condition}")  # noqa: S608 - from the catalog
+        unlink = "select lo_unlink(oid) from (select oid from pg_largeobject_metadata limit 500) as batch"
+        while self._session.execute(unlink).fetchall():
+            pass
 
-    Raises:
-        RestoreFailed: pg_restore failed.
-    """
-    with libpq_environment(dsn) as (env, descriptors):
-        argv = pg_restore_command(program, dsn.database, [mode_option, "--format=directory", str(dump)])
-        result = process.run(argv, deadline=LOAD_TIMEOUT_SECONDS, env=env, pass_fds=descriptors)
-    if result.status != 0:
-        raise RestoreFailed(f"pg_restore ended with status {result.status}\n{process.tail(result.stderr)}")
+    def _section(self, section: int) -> list[TocEntry]:
+        return [entry for entry in self._toc.entries if entry.section == section and entry.kind not in _PRIVILEGES]
 
+    def _adapt(self, entry: TocEntry) -> TocEntry:
+        """Fit an entry to the target's tablespaces, and give its expressions the source's settings."""
+        if self._toc.text(entry.tablespace) not in self._tablespaces:
+            entry = replace(entry, tablespace=b"")
+        if entry.kind == TABLE_DATA:
+            return replace(entry, copy=self._toc.encode(self._settings(entry)) + entry.copy)
+        if entry.kind in _EVALUATING or (entry.kind == "TABLE" and _EVALUATING_TABLE.search(entry.definition)):
+            return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _EMPTY_PATH)
+        if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
+            return replace(entry, definition=_EMPTY_PATH + entry.definition)
+        return entry
 
-class DataLoader(Protocol):
-    """Loads the data section of a streamed dump. ``write`` and ``finish`` raise ``RestoreFailed``."""
+    def _settings(self, entry: TocEntry) -> str:
+        owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
+        settings = owner_settings(self._details["settings"], owner=owner, schema=schema)
+        if entry.kind != "MATERIALIZED VIEW DATA":  # amounts are read as pg_dump wrote them
+            settings["lc_monetary"] = self._details["session"]["lc_monetary"]
+        return set_statement(settings, local=True)
 
-    def write(self, block: bytes) -> None: ...
+    def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
+        if not entries:
+            return []
+        status, stderr = self._dump.run(self._program, [self._adapt(entry) for entry in entries])
+        pg_restore.require_completed(status, stderr)
+        return pg_restore.parse_errors(stderr)
 
-    def finish(self) -> None:
-        """Wait for the load and check that it succeeded."""
-        ...
+    def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
+        """Restore the entries of these kinds, and return all entries that remain, including the refused ones."""
+        chosen = [self._adapt(entry) for entry in entries if entry.kind in kinds]
+        if min(jobs, len(chosen)) <= 1:
+            return entries
+        # The tables are not created again. pg_restore needs their entries to avoid lock conflicts between its jobs.
+        tables = [entry for entry in self._section(PRE_DATA) if entry.kind == "TABLE"]
+        options = (f"--jobs={jobs}", "--section=data", "--section=post-data")
+        status, stderr = self._dump.run(self._program, [*tables, *chosen], *options, parallel=True)
+        pg_restore.require_completed(status, stderr)
+        refused = pg_restore.refused_ids(stderr)
+        return [entry for entry in entries if entry.kind not in kinds or entry.id in refused]
 
-    def stop(self) -> None:
-        """Terminate the load if it is still running."""
-        ...
+    def _entry(self, error: RestoreError) -> TocEntry | None:
+        return self._entries.get(error.entry_id or 0)
 
+    def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Load refused tables again without what rejected their rows, and return the errors that remain."""
+        row_errors = [error for error in errors if (entry := self._entry(error)) and entry.kind == TABLE_DATA]
+        others = [error for error in errors if error not in row_errors]
+        removed: list[tuple[row_obstacles.RowObstacle, TocEntry]] = []
+        progress = True
+        # An error with a statement means that COPY did not start, so the rows were not the cause.
+        while any(not error.statement for error in row_errors):
+            refused = [(entry, error) for error in row_errors if (entry := self._entry(error))]
+            obstacles = [
+                (obstacle, entry)
+                for entry, error in refused
+                for obstacle in row_obstacles.remove_obstacles(
+                    self._session, self._toc.name(entry), error.reason, last_resort=not progress
+                )
+            ]
+            if not (obstacles or progress):
+                break
+            removed += obstacles
+            previous, row_errors = row_errors, self._run([entry for entry, _ in refused])
+            progress = bool(obstacles) or len(row_errors) < len(previous)
+        for obstacle, entry in reversed(removed):
+            if failure := row_obstacles.add_again(self._session, obstacle, self._settings(entry)):
+                self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
+        return [*row_errors, *others]
 
-class SchemaLoader(DataLoader, Protocol):
-    """Loads the pre-data section, which needs only the beginning of the dump."""
+    def _report(self, errors: Sequence[RestoreError]) -> None:
+        follows_refusal = False
+        for error in errors:
+            entry = self._entry(error)
+            if entry is not None:
+                self._report_entry(entry, error.reason)
+            elif follows_refusal and " OWNER TO " in error.statement:
+                last = self.result.refused.pop()
+                self.result.refused.append(replace(last, statement=f"{last.statement} {error.statement}"))
+            else:
+                owned = re.match(r"ALTER (.*) OWNER TO ", error.statement, re.DOTALL)
+                what = f"owner of {owned[1]}" if owned else "a statement"
+                self.result.refused.append(RefusedObject(what=what, reason=error.reason, statement=error.statement))
+            follows_refusal = entry is not None and entry.kind != "COMMENT"
 
-    def offer(self, block: bytes) -> bool:
-        """Write a block, or return false if the section is complete. Raises ``RestoreFailed``."""
-        ...
-
-
-class SectionRunner(Protocol):
-    """Runs pg_restore for each section of a dump."""
-
-    def start_pre_data(self) -> SchemaLoader: ...
-
-    def start_data(self) -> DataLoader: ...
-
-    def run_post_data(self, head: bytes) -> None:
-        """Restore indexes, constraints, triggers and privileges from the dump's head. Raises ``RestoreFailed``."""
-        ...
-
-
-def post_data_entries(post_data_list: Sequence[str], full_list: Sequence[str]) -> list[str]:
-    """Return the ``--use-list`` lines for post-data and privileges, given two ``pg_restore --list`` outputs."""
-    entries = [line for line in post_data_list if line[:1].isdigit()]
-    return [*entries, *filter(_PRIVILEGES.match, full_list)]
-
-
-class SectionLoad:
-    """A ``DumpLoader`` that loads a dump section by section, in one pass.
-
-    All definitions precede the rows, so the head of the dump is kept in memory for the post-data section.
-    """
-
-    def __init__(self, sections: SectionRunner) -> None:
-        self._sections = sections
-        self._cleanup = ExitStack()
-        self._head: list[bytes] = []
-        self._schema_loader: SchemaLoader | None = sections.start_pre_data()
-        self._cleanup.callback(self._schema_loader.stop)
-        self._data_loader: DataLoader | None = None
-
-    def write(self, block: bytes) -> None:
-        if self._data_loader is not None:
-            self._data_loader.write(block)
+    def _report_entry(self, entry: TocEntry, reason: str) -> None:
+        name = ".".join(filter(None, self._toc.name(entry)))
+        statement = hide_credentials(self._toc.text(entry.definition).strip())
+        if entry.kind == "COMMENT":
+            self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
-        assert self._schema_loader is not None  # noqa: S101 - one loader is always set
-        self._head.append(block)
-        if not self._schema_loader.offer(block):
-            self._start_data()
-
-    def finish(self) -> None:
-        if self._data_loader is None:  # the dump ended while pre-data was still running
-            assert self._schema_loader is not None  # noqa: S101 - one loader is always set
-            self._schema_loader.finish()
-            self._start_data()
-        assert self._data_loader is not None  # noqa: S101 - set by _start_data()
-        self._data_loader.finish()
-        self._sections.run_post_data(b"".join(self._head))
-
-    def stop(self) -> None:
-        self._cleanup.close()
-
-    def _start_data(self) -> None:
-        """Start the data section and replay the buffered head into it."""
-        self._schema_loader = None
-        self._data_loader = self._sections.start_data()
-        self._cleanup.callback(self._data_loader.stop)
-        for block in self._head:
-            self._data_loader.write(block)
-
-
-@contextmanager
-def section_loader(sections: SectionRunner) -> Iterator[SectionLoad]:
-    """Start a load in sections, into an empty database that is not in use."""
-    load = SectionLoad(sections)
-    try:
-        yield load
-    finally:
-        load.stop()
+        if entry.kind in (TABLE_DATA, SEQUENCE_SET):
+            recorded = self._details["proof"]["tables" if entry.kind == TABLE_DATA else "sequences"]
+            self.result.missing += [key for key in recorded if split_identifiers(key) == self._toc.name(entry)]
+        if entry.kind == TABLE_DATA:
+            statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
+        if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
+            validation = row_obstacles.add_not_valid(self._session, statement)
+            reason, statement = (f"{reason} (added as NOT VALID)", validation) if validation else (reason, statement)
+        kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
+        what = f"{kind or entry.kind.lower()} {name}"
+        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))

@@ -8,14 +8,14 @@ import pwd
 import re
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 
 if TYPE_CHECKING:
     import subprocess
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.postgres.connection import Dsn
 
@@ -29,6 +29,17 @@ _BIN_DIR_PATTERNS = (
 _VERSION = re.compile(r"\(PostgreSQL\) (\d+)")
 
 START_SECONDS = 60.0
+
+
+def major_version(version: str) -> int:
+    """Return the major version of ``17.2`` or ``18beta1``."""
+    return int(re.split(r"\D", version)[0] or 0)
+
+
+def client_major(details: Mapping[str, Any]) -> int:
+    """Return the oldest version of pg_restore that reads a dump, given the dump's details from the descriptor."""
+    versions = details["versions"]
+    return major_version(versions.get("pg_dump", versions["postgresql"]))
 
 
 def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> str:
@@ -47,6 +58,11 @@ def find_client(program: str, server_major: int, extra: Iterable[Path] = ()) -> 
             f"install it (Debian: postgresql-client-{server_major}) or add its directory to postgresql.bin_dirs",
         )
     return compatible[min(compatible)]
+
+
+def missing_clients(major: int, extra: Iterable[Path] = ()) -> list[str]:
+    """Return the programs for backup and restore that are not installed in exactly this major version."""
+    return [name for name in ("pg_dump", "pg_restore") if major not in dict(_find_installed(name, tuple(extra)))]
 
 
 def find_server_bin_dir(major: int, extra: Iterable[Path] = ()) -> Path | None:

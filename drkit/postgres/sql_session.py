@@ -6,9 +6,10 @@ import hashlib
 import json
 import math
 import os
+import re
 import secrets
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.common.errors import SourceFailed
@@ -23,6 +24,9 @@ Row = tuple[Any, ...]
 
 LOCK_NOT_AVAILABLE = "55P03"
 UNDEFINED_TABLE = "42P01"
+UNDEFINED_SCHEMA = "3F000"
+SERIALIZATION_FAILURE = "40001"
+DEADLOCK = "40P01"
 OBJECT_IN_USE = "55006"
 DUPLICATE_DATABASE = "42P04"
 DUPLICATE_OBJECT = "42710"
@@ -35,6 +39,9 @@ PSQL_ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no
 _BLOCK = 64 * 1024
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
+_SERVER_FAILURES = ("08", "53", "57", "58", "XX")
+"""The SQLSTATE classes for connections, resources, shutdowns, I/O and internal errors."""
+_IDENTIFIER = re.compile(r'"((?:[^"]|"")*)"|([^\s.,"]+)')
 _QUERY_KEYWORDS = ("select", "with", "values", "table")
 
 
@@ -50,6 +57,11 @@ class StatementFailed(Exception):
         super().__init__(message)
         self.sqlstate = sqlstate
         self.lost = lost
+
+    @property
+    def reason(self) -> str:
+        """The message without its details, which may quote rows or the statement."""
+        return str(self).partition("\n")[0]
 
 
 class QueryResult(Protocol):
@@ -71,21 +83,54 @@ class SqlSession(Protocol):
 
 
 @dataclass(kw_only=True)
-class TableScan:
-    """One COPY statement, and the totals of the rows that it has returned."""
+class RowTotals:
+    """The number and the checksum of rows in COPY's text format."""
 
-    statement: str
     rows: int = 0
     checksum: int | None = None
     """The sum of the first 64 bits of each row's MD5, because rows have no order. ``None`` disables it."""
+    order: Sequence[int] = ()
+    """The positions of the columns in the order in which they are hashed, if that is not their own."""
+    _partial_row: bytearray = field(default_factory=bytearray)
 
-    def add(self, lines: Sequence[bytes | memoryview]) -> None:
-        """Add rows in COPY's text format, each with its newline."""
-        self.rows += len(lines)
+    def add(self, lines: Sequence[bytes | memoryview], *, sign: int = 1) -> None:
+        """Add rows, each with its newline. A negative sign takes them out again."""
+        self.rows += sign * len(lines)
         if self.checksum is not None:
-            self.checksum += sum(
-                int.from_bytes(hashlib.md5(line, usedforsecurity=False).digest()[:8]) for line in lines
+            hashed = map(self._reorder, lines) if self.order else lines
+            self.checksum += sign * sum(
+                int.from_bytes(hashlib.md5(line, usedforsecurity=False).digest()[:8]) for line in hashed
             )
+
+    def feed(self, block: bytes) -> None:
+        """Add data that may start and end inside a row."""
+        if self.checksum is None:
+            self.rows += len(block) - len(block.replace(b"\n", b""))  # several times faster than count()
+            return
+        self._partial_row += block
+        if b"\n" in block:
+            *lines, rest = bytes(self._partial_row).split(b"\n")
+            self._partial_row = bytearray(rest)
+            self.add([line + b"\n" for line in lines])
+
+    def _reorder(self, line: bytes | memoryview) -> bytes | memoryview:
+        values = bytes(line[:-1]).split(b"\t")
+        if len(values) != len(self.order):
+            return line
+        return b"\t".join([values[position] for position in self.order]) + b"\n"
+
+
+def order_by_name(columns: Sequence[str]) -> list[int]:
+    """Return the ``RowTotals.order`` that makes a checksum independent of the order of the columns."""
+    order = sorted(range(len(columns)), key=columns.__getitem__)
+    return [] if order == sorted(order) else order
+
+
+@dataclass(kw_only=True)
+class TableScan(RowTotals):
+    """One COPY statement, and the totals of the rows that it has returned."""
+
+    statement: str
 
 
 class ManagedSession(SqlSession, Protocol):
@@ -100,6 +145,26 @@ class ManagedSession(SqlSession, Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+def try_statement(session: SqlSession, statement: str) -> str:
+    """Run a statement, and return the reason if PostgreSQL refuses it.
+
+    Raises:
+        StatementFailed: the server or the connection failed.
+    """
+    try:
+        session.execute(statement.removesuffix(";"))
+    except StatementFailed as error:
+        if not error.sqlstate or error.sqlstate.startswith(_SERVER_FAILURES):
+            raise
+        return error.reason or error.sqlstate
+    return ""
+
+
+def split_identifiers(text: str) -> tuple[str, ...]:
+    """Return the unquoted parts of a qualified name, or of a list of names."""
+    return tuple(quoted.replace('""', '"') or plain.lower() for quoted, plain in _IDENTIFIER.findall(text))
 
 
 def quote_identifier(name: str) -> str:
@@ -204,17 +269,13 @@ class PsqlSession:
             StatementFailed: the server refused one, or psql has ended. The session is unusable afterwards.
         """
         marker = f"drkit-{secrets.token_hex(16)}"
-        cleanup = marker.encode()
-        self._send("".join(psql_script(scan.statement, marker) + "\\echo :ROW_COUNT\n" for scan in scans))
+        end = marker.encode()
+        self._send("".join(psql_script(scan.statement, marker) for scan in scans))
         for scan in scans:
-            # Rows are printed only for a checksum. Tables have any size, and their rows are not kept.
-            self._bytes_left = MAX_OUTPUT_BYTES if scan.checksum is None else math.inf
-            while not (line := self._read_raw_line()).startswith(cleanup):
+            self._bytes_left = math.inf  # tables have any size, and their rows are not kept
+            while not (line := self._read_raw_line()).startswith(end):
                 scan.add([line + b"\n"])
             self._check_status(line.decode(), marker)
-            # psql reports a count only for rows that it did not print.
-            reported = int(self._read_line())
-            scan.rows = scan.rows or reported
 
     def _send(self, text: str) -> None:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 
@@ -14,23 +14,31 @@ if TYPE_CHECKING:
     from drkit.postgres.sql_session import SqlSession
 
 
-# Tables whose rows pg_dump writes: ordinary ones and partitions, not those that belong to an extension, except where
-# the extension declares them as configuration. Keep in step with pg_dump's selectDumpableTable.
-_TABLES = """
-select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
-  from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+HAS_PLANNED_CODE = """(
+    exists (select from pg_index where indrelid = c.oid and (indexprs is not null or indpred is not null))
+    or exists (select from pg_statistic_ext where stxrelid = c.oid))"""
+"""Whether planning a query on the relation ``c`` evaluates expressions of its owner."""
+
+# Ordinary tables and partitions that belong to no extension. Keep in step with pg_dump's selectDumpableTable.
+_TABLES = f"""
+select format('%I.%I', n.nspname, c.relname), c.oid::int8,
+       array(select attname::text from pg_attribute
+              where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = '' order by attnum),
+       exists (select from pg_inherits where inhrelid = c.oid),
+       array(select relid::text from pg_partition_ancestors(c.oid) where relid <> c.oid),
+       c.relpersistence = 'u' and pg_is_in_recovery(), {HAS_PLANNED_CODE}
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace
  where c.relkind = 'r' and c.relpersistence <> 't'
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
-   and not exists (select from pg_catalog.pg_depend d
-                    where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+   and not exists (select from pg_depend d where d.classid = 'pg_class'::regclass and d.objid = c.oid and deptype = 'e')
  order by c.relpages desc, 1
-"""
+"""  # noqa: S608 - constants
 
 _SEQUENCES = """
-select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), s.seqincrement
+select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), s.seqincrement, c.oid::int8
   from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
   join pg_catalog.pg_sequence s on s.seqrelid = c.oid
- where not s.seqcycle and c.relpersistence <> 't'
+ where not s.seqcycle and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
    and not exists (select from pg_catalog.pg_depend d
                     where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
@@ -60,7 +68,7 @@ select * from (
      and ('pg_catalog.pg_type'::regclass, t.oid) not in (select classid, objid from member)
   union all
   select 'schema', pg_catalog.quote_ident(s.nspname) from space s
-   where s.nspname <> 'public'
+   where s.nspname <> 'public' and s.oid not in (select extnamespace from pg_catalog.pg_extension)
      and ('pg_catalog.pg_namespace'::regclass, s.oid) not in (select classid, objid from member)
   union all
   select 'large object', oid::text from pg_catalog.pg_largeobject_metadata
@@ -83,6 +91,21 @@ _LIST_SETTINGS = frozenset(
 """Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
 _LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")*)"|([^",]+))\s*(?:,|$)')
 _ALTERABLE_PROPERTIES = ("connection_limit", "comment", "privileges", "settings")
+
+
+class CatalogTable(NamedTuple):
+    """A table whose rows belong in a dump."""
+
+    name: str
+    """Qualified and quoted."""
+    oid: int
+    columns: list[str]
+    """Without generated columns."""
+    inherits: bool
+    partition_of: list[str]
+    """The partitioned tables above this one. The root is last."""
+    unlogged_on_standby: bool
+    has_planned_code: bool
 
 
 @dataclass(frozen=True)
@@ -124,7 +147,7 @@ def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
 
 def read_output_settings(session: SqlSession) -> dict[str, str]:
     """Return the settings that affect a dump's text and that pg_dump does not set itself."""
-    names = ("bytea_output", "xmlbinary")
+    names = ("bytea_output", "xmlbinary", "lc_monetary")
     row = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names)).fetchone()
     assert row is not None  # noqa: S101 - an expression has one row
     return dict(zip(names, map(str, row), strict=True))
@@ -155,9 +178,9 @@ def _system_identifier(session: SqlSession) -> str:
     return str(row and row[0])
 
 
-def list_tables(session: SqlSession) -> list[str]:
-    """Return the quoted names of all dumped tables, largest first."""
-    return [str(name) for (name,) in session.execute(_TABLES)]
+def list_tables(session: SqlSession) -> list[CatalogTable]:
+    """Return all dumped tables, largest first. The session must have an empty search path."""
+    return [CatalogTable(*row) for row in session.execute(_TABLES)]
 
 
 def is_replay_paused(session: SqlSession) -> bool:
@@ -181,9 +204,9 @@ def list_rewritten_tables(session: SqlSession) -> list[str]:
     return [str(name) for (name,) in rows]
 
 
-def list_sequences(session: SqlSession) -> list[tuple[str, int]]:
-    """Return the quoted name and increment of all dumped sequences that do not cycle."""
-    return [(str(name), int(step)) for name, step in session.execute(_SEQUENCES)]
+def list_sequences(session: SqlSession) -> list[tuple[str, int, int]]:
+    """Return the quoted name, increment and OID of all dumped sequences that do not cycle."""
+    return [(str(name), int(step), int(oid)) for name, step, oid in session.execute(_SEQUENCES)]
 
 
 def list_user_objects(session: SqlSession) -> list[tuple[str, str]]:

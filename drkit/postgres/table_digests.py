@@ -1,7 +1,7 @@
 """Per-table digests of a data script, for comparing a dump with its restored copy.
 
-The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server. A
-freshly loaded table is read back in load order, so equal contents give equal bytes.
+The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server.
+Digests do not depend on the order of rows or columns, or on the partition that holds a row.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import hashlib
 import re
 from dataclasses import dataclass
 
-_COPY = re.compile(rb"^COPY (.+) \(.*\) FROM stdin;$|^COPY (.+) FROM stdin;$", re.DOTALL)
+from drkit.postgres.sql_session import RowTotals, order_by_name, split_identifiers
+
+_COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"
 _LARGE_OBJECTS = re.compile(rb"^SELECT pg_catalog\.(lo_open|lowrite|lo_create|lo_close)\(")
 _SEQUENCE = re.compile(rb"^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|false)\);$")
@@ -18,30 +20,30 @@ _SEQUENCE = re.compile(rb"^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+),
 
 @dataclass(frozen=True)
 class TableDigest:
-    """The line count and hex SHA-256 of one table's data."""
+    """The line count and checksum of one table's data."""
 
     lines: int
-    sha256: str
+    checksum: str
 
 
 class ScriptDigester:
     """Digests a streamed script. Memory use is bounded by one block plus the longest statement."""
 
     def __init__(self) -> None:
-        self.tables: dict[str, TableDigest] = {}
+        self._tables: dict[str, RowTotals] = {}
         self.sequences: dict[str, str] = {}
         self._large_objects = hashlib.sha256()
         self._large_object_lines = 0
         self._pending = b""
         self._table: str | None = None
-        self._hash = hashlib.sha256()
-        self._lines = 0
         self._statement = b""
 
     def feed(self, block: bytes) -> None:
         data = self._pending + block
         while data:
-            data, more = self._consume_rows(data) if self._table is not None else self._consume_statement(data)
+            data, more = (
+                self._consume_rows(self._table, data) if self._table is not None else self._consume_statement(data)
+            )
             if not more:
                 break
         self._pending = data
@@ -54,35 +56,22 @@ class ScriptDigester:
         """
         if self._table is not None:
             raise ValueError(f"the data of {self._table} is truncated")
-        digests = dict(self.tables)
+        digests = {name: TableDigest(totals.rows, str(totals.checksum)) for name, totals in self._tables.items()}
         digests["(large objects)"] = TableDigest(self._large_object_lines, self._large_objects.hexdigest())
         for name, value in self.sequences.items():
             digests[f"(sequence {name})"] = TableDigest(1, value)
         return digests
 
-    def _consume_rows(self, data: bytes) -> tuple[bytes, bool]:
-        """Hash rows up to the end marker, holding back bytes that may start the marker."""
-        if self._lines == 0 and data.startswith(_END):
-            end = 0
-        else:
-            index = data.find(b"\n" + _END)
-            end = -1 if index < 0 else index + 1
+    def _consume_rows(self, table: str, data: bytes) -> tuple[bytes, bool]:
+        """Add the complete rows before the end marker. The data starts at the beginning of a line."""
+        end = (b"\n" + data).find(b"\n" + _END)
         if end >= 0:
-            self._hash_rows(data[:end])
-            assert self._table is not None  # noqa: S101 - checked by the caller
-            self.tables[self._table] = TableDigest(self._lines, self._hash.hexdigest())
+            self._tables[table].feed(data[:end])
             self._table = None
             return data[end + len(_END) :], True
-        # Hash only complete lines, and keep the newline that may precede the marker.
-        boundary = data.rfind(b"\n", 0, max(0, len(data) - len(_END) - 1))
-        if boundary > 0:
-            self._hash_rows(data[:boundary])
-            data = data[boundary:]
-        return data, False
-
-    def _hash_rows(self, chunk: bytes) -> None:
-        self._hash.update(chunk)
-        self._lines += chunk.count(b"\n")
+        end = data.rfind(b"\n") + 1
+        self._tables[table].feed(data[:end])
+        return data[end:], False
 
     def _consume_statement(self, data: bytes) -> tuple[bytes, bool]:
         end = data.find(b"\n")
@@ -100,8 +89,9 @@ class ScriptDigester:
     def _handle_statement(self, statement: bytes) -> None:
         copy = _COPY.match(statement)
         if copy:
-            self._table = (copy[1] or copy[2]).decode(errors="replace")
-            self._hash, self._lines = hashlib.sha256(), 0
+            self._table = copy[1].decode(errors="backslashreplace")
+            totals = self._tables.setdefault(self._table, RowTotals(checksum=0))
+            totals.order = order_by_name(split_identifiers((copy[2] or b"").decode("latin-1")))
         elif _LARGE_OBJECTS.match(statement):
             self._large_objects.update(statement + b"\n")
             self._large_object_lines += 1
@@ -116,7 +106,9 @@ def diff_digests(archive: dict[str, TableDigest], server: dict[str, TableDigest]
         if name not in server:
             problems.append(f"{name} is in the archive and not in the restored database")
         elif name not in archive:
-            problems.append(f"{name} is in the restored database and not in the archive")
+            # The dump of a standby has no data for unlogged tables and their sequences.
+            if server[name].lines and not server[name].checksum.endswith(" false"):
+                problems.append(f"{name} is in the restored database and not in the archive")
         elif archive[name] != server[name]:
             problems.append(
                 f"{name}: the restored contents differ ({archive[name].lines} lines, {server[name].lines} restored)"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from tempfile import gettempdir
@@ -25,14 +25,17 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.piped_process import PipedProcess
 from drkit.common.text_format import first_lines
-from drkit.points.archive_reader import open_checked, read_globals, stream_archive, unpack_dump
-from drkit.postgres import fingerprints, load_dump, roles, system_catalog, table_digests
+from drkit.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
+from drkit.postgres import fingerprints, roles, system_catalog, table_digests
 from drkit.postgres.connection import libpq_environment
-from drkit.postgres.database_access import CUSTOM_FORMAT, DIRECTORY_FORMAT, PsycopgSession
+from drkit.postgres.database_access import DIRECTORY_FORMAT, PsycopgSession
+from drkit.postgres.load_dump import DumpLoad
+from drkit.postgres.pg_restore import LocalPgRestore, StoredDump
+from drkit.postgres.source_settings import neutralize_session, set_statement
 from drkit.postgres.sql_session import INVALID_PARAMETER_VALUE, StatementFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
     from typing import IO
 
     import psycopg
@@ -40,12 +43,15 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.progress import Task
     from drkit.points.descriptor import SourceEntry
+    from drkit.postgres.connection import Dsn
+    from drkit.postgres.load_dump import LoadResult
     from drkit.postgres.scratch.server import ScratchServer
     from drkit.vault.vault import Vault
 
 
 _BLOCK = 256 * 1024
 _MAX_SHOWN = 20
+_CHMOD_SECONDS = 600.0
 
 DEFAULT_MAJOR = 17
 """The server version for roles whose recovery point has no database that would show theirs."""
@@ -57,6 +63,7 @@ class ContentReport:
 
     problems: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 def verify_contents(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport | None:
@@ -136,7 +143,7 @@ _CHECKS: dict[str, Callable[[Vault, SourceEntry, KubeApi | None], ContentReport]
 }
 
 
-def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> list[str]:
+def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
     """Restore ``source`` into ``scratch``, which is untrusted afterwards, and return the differences.
 
     Raises:
@@ -147,7 +154,7 @@ def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer
 
     try:
         if is_role_dump(source):
-            return restore_roles(read_globals(vault, source), scratch)
+            return ContentReport(tuple(restore_roles(read_globals(vault, source), scratch)))
         return _verify_database(vault, source, scratch, task)
     except (psycopg.Error, StatementFailed) as error:
         raise VerificationFailed(
@@ -156,34 +163,54 @@ def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer
         ) from error
 
 
-def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> list[str]:
+def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
     name = f"verify_{source.archive_id[:16]}"
     target = scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _require_extensions(server, source)
         _create_owner_roles(server, source.details["roles"])
         locale_error = create_scratch_database(server, name, source.details)
-    pg_restore = scratch.client("pg_restore")
-    try:
-        archived = _load_and_digest(vault, source, pg_restore, scratch, name, task)
-    except RestoreFailed as error:
-        if locale_error:
-            raise PreflightFailed(
-                f"{source.name}: cannot load the dump because the scratch PostgreSQL is missing the original's"
-                f" locale: {locale_error}; {error.message}",
-                "install the locale (locale-gen), or name an image that has it in postgresql.scratch_image",
-            ) from error
-        raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from error
     with target.connect() as connection:
-        fingerprints.prepare_session(connection)
-        content = any("checksum" in table for table in source.details["proof"]["tables"].values())
-        actual = {
-            **fingerprints.take_fingerprint(PsycopgSession(connection), content=content),
-            **fingerprints.read_sequences(connection),
-        }
-    problems = fingerprints.diff_fingerprints(source.details["proof"], actual)
+        session = PsycopgSession(connection)
+        session.execute("set search_path = ''")
+        neutralize_session(session)
+        try:
+            loaded, archived = _load_and_digest(vault, source, scratch, target, session, task)
+        except RestoreFailed as error:
+            raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from error
+        _require_rows(source, loaded, locale_error)
+        problems = fingerprints.compare_restored(session, source.details)
+        views = fingerprints.compare_restored_views(session, source.details)
     restored = _digest_restored_data(scratch, source, name, scratch.client("pg_dump"))
-    return problems + table_digests.diff_digests(archived, restored)
+    if loaded.refused_extensions:  # their own tables do not exist; all others were counted above
+        archived = {table: digest for table, digest in archived.items() if table in restored}
+    warnings = [f"a scratch server cannot test {item}" for item in loaded.refused_extensions]
+    verdict = "not tested" if warnings or locale_error else "a restore will leave out"
+    warnings += [f"{verdict}: {item}" for item in loaded.refused if item not in loaded.refused_extensions]
+    return ContentReport(
+        problems=(*problems, *table_digests.diff_digests(archived, restored)),
+        notes=tuple(f"{source.name}: {text}" for text in views),
+        warnings=tuple(f"{source.name}: {text}" for text in first_lines(warnings, _MAX_SHOWN)),
+    )
+
+
+def _require_rows(source: SourceEntry, loaded: LoadResult, locale_error: str) -> None:
+    """Raise an error if rows were refused. Blame the backup only if the scratch server is like the original."""
+    if not loaded.missing:
+        return
+    reasons = "; ".join(first_lines([str(item) for item in loaded.refused], _MAX_SHOWN))
+    if locale_error:
+        raise PreflightFailed(
+            f"{source.name}: cannot load the dump because the scratch PostgreSQL is missing the original's"
+            f" locale: {locale_error}; {reasons}",
+            "install the locale (locale-gen), or name an image that has it in postgresql.scratch_image",
+        )
+    if loaded.refused_extensions:
+        raise PreflightFailed(
+            f"{source.name}: a scratch server cannot test tables that need these extensions: {reasons}",
+            "test it on a server that is configured like the original: drkit restore --to TARGET",
+        )
+    raise VerificationFailed(f"{source.name} cannot be restored: {reasons}", "fix the source, then: drkit backup")
 
 
 def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: str, details: Mapping[str, Any]) -> str:
@@ -251,48 +278,59 @@ class _BackgroundDigester:
 
 
 def _load_and_digest(
-    vault: Vault, source: SourceEntry, pg_restore: Sequence[str], scratch: ScratchServer, name: str, task: Task
-) -> dict[str, table_digests.TableDigest]:
-    """Load the archive into the scratch database and digest its data script, in one pass over the vault."""
-    dump_format = source.details["dump_format"]
-    target = scratch.dsn(name)
-    if dump_format == CUSTOM_FORMAT:
-        with ExitStack() as sinks:
-            database_sink = sinks.enter_context(load_dump.transaction_loader(pg_restore, target))
-            script_sink = sinks.enter_context(load_dump.script_converter(pg_restore, process.clean_environment()))
-            assert script_sink.child.stdout is not None  # noqa: S101 - started with a pipe
-            digester = _BackgroundDigester(script_sink.child.stdout)
+    vault: Vault, source: SourceEntry, scratch: ScratchServer, target: Dsn, session: PsycopgSession, task: Task
+) -> tuple[LoadResult, dict[str, table_digests.TableDigest]]:
+    """Load the archive as a restore would, and digest its data script in the same pass over the vault."""
+    pg_restore = scratch.client("pg_restore")
+    to_script = [*pg_restore, "--data-only", "--file=-"]
+    archived: dict[str, table_digests.TableDigest] = {}
 
-            def write(block: bytes) -> None:
-                database_sink.write(block)
-                script_sink.write(block)
+    def read() -> Generator[bytes]:
+        blocks = checked_blocks(vault, source, task, None)
+        return blocks if archived else _digest_in_passing(blocks, to_script, archived)
 
-            stream_archive(vault, source, write, task)
-            script_sink.finish()
-            archived = digester.result()
-            database_sink.finish()
-        return archived
-    if dump_format != DIRECTORY_FORMAT:
-        raise VerificationFailed(f"{source.name}: unknown dump format {dump_format}")
-    with unpack_dump(vault, source, scratch.dumps, task) as dump:
-        # pg_restore may run as the server's user. The enclosing directory is private.
-        process.run(["chmod", "--recursive", "a+rX", str(dump.parent)], deadline=load_dump.LOAD_TIMEOUT_SECONDS)
-        load_dump.load_directory_dump(pg_restore, target, dump)
-        return _digest(
-            "pg_restore",
-            [*pg_restore, "--data-only", "--file=-", "--format=directory", str(dump)],
-            process.clean_environment(),
-        )
+    with ExitStack() as stack:
+        directory = None
+        if source.details["dump_format"] == DIRECTORY_FORMAT:
+            directory = stack.enter_context(unpack_dump(vault, source, scratch.dumps, task))
+            # pg_restore may run as the server's user. The enclosing directory is private.
+            process.run(["chmod", "--recursive", "a+rX", str(directory.parent)], deadline=_CHMOD_SECONDS)
+            archived.update(_digest("pg_restore", [*to_script, str(directory)], process.clean_environment()))
+        dump = stack.enter_context(closing(StoredDump(directory or read, source.size)))
+        load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, source.details)
+        load.create_tables()
+        load.fill_tables(jobs=1)
+    return load.result, archived
+
+
+def _digest_in_passing(
+    blocks: Generator[bytes], to_script: Sequence[str], digests: dict[str, table_digests.TableDigest]
+) -> Generator[bytes]:
+    """Yield the blocks of a dump, and fill ``digests`` after the last one."""
+    sink = PipedProcess(to_script, process.clean_environment(), output=True, name="pg_restore")
+    try:
+        assert sink.child.stdout is not None  # noqa: S101 - started with a pipe
+        digester = _BackgroundDigester(sink.child.stdout)
+        for block in blocks:
+            sink.write(block)
+            yield block
+        sink.finish()
+        digests.update(digester.result())
+    finally:
+        blocks.close()
+        sink.stop()
 
 
 def _digest_restored_data(
     scratch: ScratchServer, source: SourceEntry, name: str, pg_dump: Sequence[str]
 ) -> dict[str, table_digests.TableDigest]:
     """Dump and digest the restored data with the session settings of the original dump."""
+    with scratch.dsn(name).connect() as connection:
+        connection.execute(set_statement(source.details["session"], local=False))
+        accepted = system_catalog.read_output_settings(connection)
     with libpq_environment(scratch.dsn(name)) as (env, _):
-        session: dict[str, str] = source.details["session"]
-        env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in session.items())
-        return _digest("pg_dump", [*pg_dump, "--data-only", "--format=plain", "--no-password"], env)
+        env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in accepted.items())
+        return _digest("pg_dump", [*pg_dump, "--data-only", "--load-via-partition-root", "--no-password"], env)
 
 
 def _digest(name: str, argv: list[str], env: dict[str, str]) -> dict[str, table_digests.TableDigest]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from drkit.backup.verify.deep_verification import ContentReport
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
@@ -326,7 +327,7 @@ class VerifyRun:
                 if scratch is None:
                     messages.extend(self._check_contents(copy, api, task))
                 else:
-                    messages.extend(restore_to_scratch(self._vaults[copy.vault], copy, scratch, task))
+                    messages.extend(self._show(restore_to_scratch(self._vaults[copy.vault], copy, scratch, task)))
             if self._intact.get((copy.vault, copy.archive)) is not False:
                 self._tolerated += damaged_copies
                 return copy
@@ -338,9 +339,11 @@ class VerifyRun:
         """Start a server for this source alone, if it needs one: a dump can take its server over."""
         postgresql = self._config.postgresql
         if "dump_format" in source.details:  # k3s's own datastore may be a database too
-            major = _major_version(source)
+            major = programs.client_major(source.details)  # older programs cannot read the dump
         elif is_role_dump(source):
-            majors = [_major_version(dump) for dump in dumps_from_same_server(source, descriptor.sources)]
+            majors = [
+                programs.client_major(dump.details) for dump in dumps_from_same_server(source, descriptor.sources)
+            ]
             major = max(majors or programs.installed_server_versions(postgresql.bin_dirs), default=DEFAULT_MAJOR)
         else:
             return nullcontext()
@@ -352,6 +355,12 @@ class VerifyRun:
         if report is None:
             stream_archive(vault, source, discard, task)
             return ()
+        return self._show(report)
+
+    def _show(self, report: ContentReport) -> Sequence[str]:
+        """Show a report's warnings and notes, and return its problems."""
+        for warning in report.warnings:
+            self._reporter.warn(warning)
         for note in report.notes:
             self._reporter.note(note)
         return report.problems
@@ -382,7 +391,3 @@ class VerifyRun:
                 catalog.cache_comment(self._vaults[vault], stored.archive, comment)
             except DrkitError as error:
                 self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")
-
-
-def _major_version(source: SourceEntry) -> int:
-    return int(str(source.details["versions"]["postgresql"]).partition(".")[0])

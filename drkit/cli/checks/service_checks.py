@@ -41,7 +41,7 @@ def database_checks(config: Config) -> list[CheckSpec]:
     ]
 
 
-def _check_database(config: Config, database: DsnDatabase) -> str:
+def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
     import psycopg
 
     dsn = read_dsn(database, "databases")
@@ -53,7 +53,11 @@ def _check_database(config: Config, database: DsnDatabase) -> str:
             f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
         ) from None
     program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
-    return f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
+    summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
+    if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
+        hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
+        return CheckNote(f"{summary}; missing in version {major}: {', '.join(missing)}", warning=True, hint=hint)
+    return CheckNote(summary)
 
 
 def metrics_checks(config: Config) -> list[CheckSpec]:

@@ -5,30 +5,37 @@ Every step is idempotent. After a failover it is retried on the new primary a li
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from drkit.common import process
-from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.points.archive_reader import stream_archive, unpack_dump
+from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.text_format import first_lines
+from drkit.points.archive_reader import open_stored_dump
 from drkit.postgres import fingerprints, roles, system_catalog
-from drkit.postgres.database_access import CUSTOM_FORMAT
+from drkit.postgres.load_dump import DumpLoad, LoadResult, RefusedObject, hide_credentials
+from drkit.postgres.programs import client_major
+from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import (
-    DUPLICATE_OBJECT,
     INVALID_PARAMETER_VALUE,
     UNTRANSLATABLE_CHARACTER,
     WRONG_OBJECT_TYPE,
     StatementFailed,
     quote_identifier,
     quote_literal,
+    try_statement,
 )
 from drkit.restore.databases.failover_retry import retry_on_failover, wait_for_replicas
 from drkit.restore.databases.staging_database import (
     database_exists,
     drop_staging,
     in_use_hint,
+    is_marked_unverified,
+    mark_unverified,
     mark_verified,
+    remove_marker,
     rename_staging,
     staging_name,
     staging_server,
@@ -44,12 +51,12 @@ from drkit.restore.databases.target_database import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
     from drkit.common.progress import Task
-    from drkit.postgres.database_access import DatabaseServer, DumpLoader, RestoreDestination
+    from drkit.postgres.database_access import DatabaseServer, RestoreDestination
     from drkit.postgres.sql_session import ManagedSession, SqlSession
     from drkit.restore.databases.target_database import TargetDatabase
     from drkit.vault.vault import Vault, VaultReader
@@ -59,6 +66,11 @@ _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
 _LOCK_ATTEMPTS = 5
 _ROLE_ATTEMPTS = 3
+_TABLES_TO_ANALYZE = """
+select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
+  from pg_class c join pg_namespace n on n.oid = relnamespace
+ where relkind in ('r', 'p', 'm') and not relispartition and nspname <> 'information_schema' and nspname !~ '^pg_'
+ group by 1, 2"""
 
 
 def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
@@ -71,33 +83,66 @@ def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set
     return retry_on_failover(destination, step)
 
 
-def create_roles(destination: RestoreDestination, script: str, only: Iterable[str] | None) -> list[str]:
-    """Create the missing roles of a globals script and return their names."""
+def create_roles(
+    destination: RestoreDestination,
+    script: str,
+    only: Iterable[str] | None,
+    on_refusal: Callable[[RefusedObject], None] | None = None,
+) -> list[str]:
+    """Create the missing roles of a globals script and return their names.
+
+    Args:
+        on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
+    """
     names = None if only is None else set(only)
 
-    def step(server: DatabaseServer, _: int) -> list[str]:
-        for _attempt in range(_ROLE_ATTEMPTS - 1):
-            with maintenance_session(server) as session:
-                try:
-                    return _create_missing_roles(session, script, names)
-                except StatementFailed as error:
-                    # The operator may be creating the same roles concurrently.
-                    if error.sqlstate != DUPLICATE_OBJECT:
-                        raise
+    def step(server: DatabaseServer, _: int) -> tuple[list[str], list[RefusedObject]]:
         with maintenance_session(server) as session:
-            return _create_missing_roles(session, script, names)
+            statements = roles.missing_role_statements(script, _list_roles(session), names)
+            session.execute("begin")
+            reasons = _try_each(session, statements)
+            # The operator may be creating the same roles concurrently, and existing roles are never changed.
+            for _attempt in range(_ROLE_ATTEMPTS):
+                if _list_roles(session).isdisjoint(roles.created_roles(reasons)):
+                    break
+                session.execute("rollback and chain")
+                statements = roles.missing_role_statements(script, _list_roles(session), names)
+                reasons = _try_each(session, statements)
+            refused = [
+                RefusedObject(what="a role definition", reason=reason, statement=f"{hide_credentials(statement)};")
+                for statement, reason in reasons.items()
+            ]
+            _require_complete(server, refused, strict=on_refusal is None)
+            session.execute("commit")
+            wait_for_replicas(session)
+        return roles.created_roles(statement for statement in statements if statement not in reasons), refused
 
-    return retry_on_failover(destination, step)
+    created, refused = retry_on_failover(destination, step)
+    if on_refusal is not None:
+        for item in refused:
+            on_refusal(item)
+    return created
 
 
-def _create_missing_roles(session: SqlSession, script: str, only: set[str] | None) -> list[str]:
-    statements = roles.missing_role_statements(script, _list_roles(session), only)
-    session.execute("begin")
+def _try_each(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
+    """Run statements in the open transaction, and return the reason for each refused one."""
+    reasons = {}
     for statement in statements:
-        session.execute(statement)
-    session.execute("commit")
-    wait_for_replicas(session)
-    return roles.created_roles(statements)
+        session.execute("savepoint statement")
+        if reason := try_statement(session, statement):
+            reasons[statement] = reason
+            session.execute("rollback to statement")
+        session.execute("release statement")
+    return reasons
+
+
+def _require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *, strict: bool) -> None:
+    if strict and refused:
+        reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
+        raise RestoreFailed(
+            f"{server.display_name}: PostgreSQL refused {reasons}",
+            "to restore everything else, continue without --strict: drkit restore … --resume",
+        )
 
 
 def _list_roles(session: SqlSession) -> set[str]:
@@ -134,7 +179,7 @@ def _create_staging(session: SqlSession, server: DatabaseServer, database: Targe
 
 
 def rename_database(database: TargetDatabase) -> None:
-    """Give the staging database its final name.
+    """Give the staging database its final name, or remove the marker from an existing database.
 
     Raises:
         TargetNotEmpty: the name has been taken in the meantime.
@@ -144,6 +189,8 @@ def rename_database(database: TargetDatabase) -> None:
     def step(server: DatabaseServer, _: int) -> None:
         with maintenance_session(server) as session:
             rename_staging(session, server)
+        with database_session(server) as session:
+            remove_marker(session)
             wait_for_replicas(session)
 
     retry_on_failover(database.destination, step)
@@ -229,107 +276,159 @@ class DumpOrigin:
     task: Task
 
 
-def load_dump(database: TargetDatabase, origin: DumpOrigin, *, sessions: int, resumed: bool) -> None:
-    """Load the dump into the staging database or, if the target database exists, in a single transaction.
+class _NeedsFinalName(Exception):
+    """An extension, such as pg_cron, can only be created in the database that the server's configuration names."""
+
+
+def load_dump(
+    database: TargetDatabase, origin: DumpOrigin, *, sessions: int, resumed: bool, strict: bool = False
+) -> LoadResult:
+    """Load the dump into the staging database or, if the target database exists, into that.
 
     Args:
-        sessions: the number of parallel sessions that load rows.
+        sessions: the number of parallel jobs.
         resumed: an earlier attempt started this step, and may have finished it without recording that.
+        strict: fail, and leave nothing behind, if PostgreSQL refuses an object.
     """
 
-    def step(server: DatabaseServer, attempt: int) -> None:
+    def step(server: DatabaseServer, attempt: int) -> LoadResult:
         is_retry = attempt > 1
-        _load(
-            server,
-            database,
-            replace(origin, opened=None) if is_retry else origin,
-            sessions,
+        load = _DatabaseLoad(
+            server=server,
+            database=database,
+            origin=replace(origin, opened=None) if is_retry else origin,
+            jobs=sessions,
             resumed=resumed or is_retry,
+            strict=strict,
         )
+        result = load.into_staging() or load.in_place()
         with maintenance_session(server) as session:
             wait_for_replicas(session)
+        return result
 
-    retry_on_failover(database.destination, step)
+    return retry_on_failover(database.destination, step)
 
 
-def _load(
-    server: DatabaseServer, database: TargetDatabase, origin: DumpOrigin, sessions: int, *, resumed: bool
-) -> None:
-    with maintenance_session(server) as session:
-        has_staging = database_exists(session, staging_name(server.database))
-        in_place = not has_staging and database_exists(session, server.database)
-        if not in_place:
-            if resumed or not has_staging:
+@dataclass(kw_only=True)
+class _DatabaseLoad:
+    server: DatabaseServer
+    database: TargetDatabase
+    origin: DumpOrigin
+    jobs: int
+    resumed: bool
+    strict: bool
+
+    def into_staging(self) -> LoadResult | None:
+        """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
+        server, staging = self.server, staging_name(self.server.database)
+        with maintenance_session(server) as session:
+            has_staging = database_exists(session, staging)
+            if not has_staging and database_exists(session, server.database):
+                return None
+            if self.resumed or not has_staging:
                 drop_staging(session, server)
-                _create_staging(session, server, database)
+                _create_staging(session, server, self.database)
             try:
-                _load_staging(staging_server(server), database, origin, sessions)
+                return self._fill_staging()
             except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
                 raise
+            except _NeedsFinalName:
+                drop_staging(session, server)
+                _create_staging(session, server, self.database)
+                session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
+                return None
             except BaseException:
                 with suppress(Exception):  # otherwise the next restore drops it
                     drop_staging(session, server)
                 raise
-    if in_place:  # after closing the maintenance session, which may use the same database
-        _load_in_place(server, database, origin, resumed=resumed)
+
+    def _fill_staging(self) -> LoadResult:
+        staging = staging_server(self.server)
+        names = re.compile(rf"(?<!\w)({re.escape(self.server.database)}|{staging.database}|database)(?!\w)")
+        with _lock_database(staging) as session, self._open(staging, session) as load:
+            load.create_tables()
+            if any(names.search(item.reason) for item in load.result.refused_extensions):
+                raise _NeedsFinalName
+            self._fill(load)
+            return load.result
+
+    def in_place(self) -> LoadResult:
+        """Load an existing database: in one transaction if possible, so that an interruption leaves it empty."""
+        with _lock_database(self.server) as session:
+            is_partial = self.resumed and is_marked_unverified(session)
+            if not is_partial:
+                has_objects = self.resumed and system_catalog.list_user_objects(session)
+                if has_objects and not _differences(session, self.database, ()):
+                    return LoadResult()
+                require_empty(session, self.server)
+            with self._open(self.server, session) as load:
+                if is_partial:
+                    load.drop_objects()
+                if is_partial or not load.try_in_transaction():
+                    self._load_marked(session, load)
+                return load.result
+
+    def _load_marked(self, session: SqlSession, load: DumpLoad) -> None:
+        mark_unverified(session)
+        try:
+            load.create_tables()
+            self._fill(load)
+        except BaseException:
+            with suppress(Exception):  # otherwise the marker stays, for --resume
+                terminate_stale_sessions(session, self.server)
+                load.drop_objects()
+                if len(system_catalog.list_user_objects(session)) == 1:
+                    remove_marker(session)
+            raise
+
+    def _fill(self, load: DumpLoad) -> None:
+        _require_complete(self.server, load.result.refused, strict=self.strict)
+        load.fill_tables(jobs=self.jobs)
+        _require_complete(self.server, load.result.refused, strict=self.strict)
+
+    @contextmanager
+    def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
+        source, origin = self.database.source, self.origin
+        self.origin = replace(origin, opened=None)  # a prefetched archive can be read only once
+        program = server.pg_restore(max(server_major(session), client_major(source.details)))
+        with open_stored_dump(origin.vault, source, origin.staging, origin.task, origin.opened) as dump:
+            yield DumpLoad(dump, program, session, source.details)
 
 
-def _load_staging(server: DatabaseServer, database: TargetDatabase, origin: DumpOrigin, sessions: int) -> None:
-    with _lock_database(server) as session:
-        major = _client_major(session, database)
-        if database.source.details["dump_format"] == CUSTOM_FORMAT:
-            _stream_dump(server.load_in_sections(major, database.source.size, sessions), database, origin)
-        else:
-            with unpack_dump(origin.vault, database.source, origin.staging, origin.task, origin.opened) as dump:
-                server.load_directory(major, dump, f"--jobs={sessions}")
+def analyze_database(database: TargetDatabase) -> list[str]:
+    """Collect statistics, without which the first queries after a restore take minutes. Return warnings."""
 
-
-def _load_in_place(server: DatabaseServer, database: TargetDatabase, origin: DumpOrigin, *, resumed: bool) -> None:
-    """Load the dump in a single transaction, so that an interruption leaves the database empty."""
-    with _lock_database(server) as session:
-        if resumed and system_catalog.list_user_objects(session) and not _differences(session, database):
-            return
-        require_empty(session, server)
-        major = _client_major(session, database)
-        if database.source.details["dump_format"] == CUSTOM_FORMAT:
-            _stream_dump(server.load_in_transaction(major, database.source.size), database, origin)
-        else:
-            with unpack_dump(origin.vault, database.source, origin.staging, origin.task, origin.opened) as dump:
-                server.load_directory(major, dump, "--single-transaction")
-
-
-def _stream_dump(loader: AbstractContextManager[DumpLoader], database: TargetDatabase, origin: DumpOrigin) -> None:
-    with loader as load:
-        stream_archive(origin.vault, database.source, load.write, origin.task, origin.opened)
-        load.finish()
-
-
-def _client_major(session: SqlSession, database: TargetDatabase) -> int:
-    return max(server_major(session), database.major)
-
-
-def analyze_database(database: TargetDatabase) -> None:
-    """Collect statistics, without which the first queries after a restore take minutes."""
-
-    def step(server: DatabaseServer, _: int) -> None:
+    def step(server: DatabaseServer, _: int) -> list[str]:
         with database_session(_staging_or_final(server)) as session:
             session.execute("set client_min_messages = error")
-            session.execute("analyze")
+            warnings = []
+            for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
+                # ANALYZE evaluates the expressions of indexes and statistics.
+                settings = owner_settings(database.source.details["settings"], owner=owner, schema=schema)
+                session.execute(set_statement(settings, local=False))
+                if try_statement(session, f"analyze {', '.join(tables)}"):
+                    reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
+                    warnings += [f"{table} has no statistics: {reason}" for table, reason in reasons.items() if reason]
+            return warnings
 
-    retry_on_failover(database.destination, step)
+    return retry_on_failover(database.destination, step)
 
 
-def verify_database(database: TargetDatabase) -> None:
-    """Compare the database's fingerprint with the one recorded at backup time.
+def verify_database(database: TargetDatabase, missing: Collection[str] = ()) -> list[str]:
+    """Compare the database's fingerprint with the one recorded at backup time, and return warnings.
+
+    Args:
+        missing: the tables and sequences whose data the load has reported as refused.
 
     Raises:
         VerificationFailed: the fingerprints differ.
     """
 
-    def step(server: DatabaseServer, _: int) -> None:
+    def step(server: DatabaseServer, _: int) -> list[str]:
         restored = _staging_or_final(server)
         with database_session(restored) as session:
-            mismatches = _differences(session, database)
+            mismatches = _differences(session, database, missing)
+            warnings = fingerprints.compare_restored_views(session, database.source.details)
             if not mismatches:
                 mark_verified(session, server)
                 wait_for_replicas(session)
@@ -339,14 +438,10 @@ def verify_database(database: TargetDatabase) -> None:
                 f"{'; '.join(mismatches[:MAX_LISTED_OBJECTS])}",
                 "do not use this database; check the recovery point: drkit verify --deep",
             )
+        return warnings
 
-    retry_on_failover(database.destination, step)
+    return retry_on_failover(database.destination, step)
 
 
-def _differences(session: ManagedSession, database: TargetDatabase) -> list[str]:
-    fingerprints.prepare_session(session)
-    expected = database.source.details["proof"]
-    content = any("checksum" in table for table in expected["tables"].values())
-    return fingerprints.diff_fingerprints(
-        expected, {**fingerprints.take_fingerprint(session, content=content), **fingerprints.read_sequences(session)}
-    )
+def _differences(session: ManagedSession, database: TargetDatabase, missing: Collection[str]) -> list[str]:
+    return fingerprints.compare_restored(session, database.source.details, missing)

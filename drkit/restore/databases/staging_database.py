@@ -2,7 +2,7 @@
 
 Clients therefore never see a partially loaded database, and an interrupted restore leaves only a staging database,
 which the next restore replaces. A target database that already exists and is empty is loaded in a single transaction
-instead.
+instead. If PostgreSQL refuses that, it is loaded in sections, and holds a marker until it is verified.
 
 Sessions can outlive the attempt that opened them: a command in a pod runs until the API server notices that its client
 is gone, and PostgreSQL waits two hours by default (``tcp_keepalives_idle``). Each session therefore carries the restore
@@ -13,16 +13,19 @@ its own id. Other sessions are only reported.
 from __future__ import annotations
 
 import hashlib
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.postgres.connection import APPLICATION
+from drkit.postgres.source_settings import neutralize_session
 from drkit.postgres.sql_session import (
     DUPLICATE_DATABASE,
     OBJECT_IN_USE,
     StatementFailed,
     quote_identifier,
     quote_literal,
+    try_statement,
 )
 
 if TYPE_CHECKING:
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 
 _VERIFIED_COMMENT = "drkit: verified"
 """WAL is replayed in order, so a promoted replica that has this comment also has all verified data."""
+_MARKER = "drkit_unverified"
 _IN_USE_ATTEMPTS = 5
 """In each attempt PostgreSQL waits five seconds for other sessions to exit (``CountOtherDBBackends``)."""
 
@@ -64,7 +68,64 @@ def drop_staging(session: SqlSession, server: DatabaseServer) -> None:
         TargetNotEmpty: another restore is using it.
     """
     statement = f"drop database if exists {quote_identifier(staging_name(server.database))}"
-    _run_exclusively(session, server, lambda: session.execute(statement))
+
+    def drop() -> None:
+        _drop_subscriptions(session, staging_server(server))
+        session.execute(statement)
+
+    _run_exclusively(session, server, drop)
+
+
+def _drop_subscriptions(session: SqlSession, staging: DatabaseServer) -> None:
+    """Drop the subscriptions that keep an unused database from being dropped, but not their slots on the publisher."""
+    query = "select subname from pg_subscription join pg_database d on d.oid = subdbid where datname = "
+    names = [quote_identifier(name) for (name,) in session.execute(query + quote_literal(staging.database)).fetchall()]
+    if not names or _other_applications(session, staging):
+        return
+    with closing(staging.connect()) as inside:
+        neutralize_session(inside)
+        for name in names:
+            inside.execute(f"alter subscription {name} disable")
+            inside.execute(f"alter subscription {name} set (slot_name = none)")
+            inside.execute(f"drop subscription {name}")
+
+
+def _other_applications(session: SqlSession, server: DatabaseServer) -> list[str]:
+    query = f"select coalesce(application_name, '') {_SESSIONS}{quote_literal(server.database)} and usename is not null"
+    return [name for (name,) in session.execute(query).fetchall() if name != server.application]
+
+
+def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementFailed) -> TargetNotEmpty:
+    staging = staging_server(server)
+    if any(name.startswith(APPLICATION) for name in _other_applications(session, staging)):
+        return TargetNotEmpty(
+            f"{server.display_name} is being restored by another drkit: {error}", in_use_hint(session, staging)
+        )
+    sessions = describe_sessions(session, staging)
+    action = f"close the sessions {sessions}" if sessions else "remove its replication slots and prepared transactions"
+    return TargetNotEmpty(
+        f"{server.display_name}: the staging database is in use: {error}", f"{action}, then: drkit restore … --resume"
+    )
+
+
+def mark_unverified(session: SqlSession) -> None:
+    """Mark an existing database as holding a load that is not verified yet, and that a resumed restore may drop."""
+    # The user may have the privilege for only one of the two.
+    if try_statement(session, f"create schema if not exists {_MARKER}") and not is_marked_unverified(session):
+        session.execute(f"create type public.{_MARKER} as enum ()")
+
+
+def is_marked_unverified(session: SqlSession) -> bool:
+    """Return whether the database has the marker of ``mark_unverified``."""
+    query = f"select 1 from pg_namespace where nspname = '{_MARKER}' union select 1 from pg_type where typname = "  # noqa: S608 - a constant
+    return session.execute(query + quote_literal(_MARKER)).fetchone() is not None
+
+
+def remove_marker(session: SqlSession) -> None:
+    """Remove the marker of ``mark_unverified``, if the database has it."""
+    if is_marked_unverified(session):
+        session.execute(f"drop schema if exists {_MARKER}")
+        session.execute(f"drop type if exists public.{_MARKER}")
 
 
 def _run_exclusively(session: SqlSession, server: DatabaseServer, operation: Callable[[], object]) -> None:
@@ -82,9 +143,7 @@ def _run_exclusively(session: SqlSession, server: DatabaseServer, operation: Cal
             if error.sqlstate != OBJECT_IN_USE:
                 raise
             if not terminated or attempts_left == 1:
-                raise TargetNotEmpty(
-                    f"{server.display_name} is being restored by another drkit: {error}", in_use_hint(session, staging)
-                ) from error
+                raise _in_use_error(session, server, error) from error
         else:
             return
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.postgres import system_catalog
+from drkit.postgres.programs import client_major, major_version
+from drkit.postgres.source_settings import neutralize_session
 from drkit.postgres.sql_session import StatementFailed
 from drkit.restore.databases.staging_database import database_exists
 
@@ -33,7 +35,7 @@ class TargetDatabase:
     @property
     def major(self) -> int:
         """The major version of the server that was dumped."""
-        return int(str(self.source.details["versions"]["postgresql"]).partition(".")[0])
+        return major_version(self.source.details["versions"]["postgresql"])
 
 
 def check_database(database: TargetDatabase, *, must_be_empty: bool) -> None:
@@ -64,7 +66,7 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
             f"restore into PostgreSQL {database.major} or newer",
         )
     details = database.source.details
-    server.check_can_load(max(major, database.major), details["dump_format"], details.get("disk_bytes"))
+    server.check_can_load(max(major, client_major(details)), details["dump_format"], details.get("disk_bytes"))
     available = {str(name) for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
     missing = sorted(set(details["versions"]["extensions"]) - available)
     if missing:
@@ -160,6 +162,7 @@ def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
 @contextmanager
 def _translate_errors(server: DatabaseServer, session: ManagedSession) -> Iterator[None]:
     try:
+        neutralize_session(session)
         yield
     except StatementFailed as error:
         raise RestoreFailed(

@@ -19,7 +19,7 @@ from drkit.cluster import k3s
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, WrongKey
 from drkit.common.piped_process import PipedProcess
 from drkit.points.archive_reader import open_checked, stream_archive
-from drkit.postgres import load_dump, programs, system_catalog
+from drkit.postgres import pg_restore, programs, system_catalog
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.sql_session import quote_identifier
 from drkit.restore.databases import target_database
@@ -239,9 +239,9 @@ def _load(server: NetworkDatabase, archive: DatastoreArchive) -> None:
         major = max(major, target_database.server_major(session))
     # The table must belong to the role that k3s connects as, regardless of its original owner.
     options = ["--single-transaction", "--no-owner", "--no-privileges"]
-    with load_dump.restore_environment(server.dsn) as (env, descriptors):
+    with pg_restore.restore_environment(server.dsn) as (env, descriptors):
         program = programs.find_client("pg_restore", major, server.bin_dirs)
-        sink = PipedProcess(load_dump.pg_restore_command([program], server.database, options), env, descriptors)
+        sink = PipedProcess(pg_restore.pg_restore_command([program], server.database, options), env, descriptors)
     try:
         stream_archive(archive.vault, archive.source, sink.write)
         sink.finish()

@@ -1,0 +1,290 @@
+"""pg_dump's archive format: read and write the table of contents (TOC), and count the rows that follow it.
+
+The layout is that of ``ReadHead`` and ``ReadToc`` in PostgreSQL's ``pg_backup_archiver.c``, and of
+``pg_backup_custom.c``. ``pg_restore --list`` is no substitute: it omits the statements, and its names are ambiguous.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from drkit.postgres.sql_session import RowTotals
+
+
+PRE_DATA, DATA, POST_DATA = 2, 3, 4
+TABLE_DATA = "TABLE DATA"
+SEQUENCE_SET = "SEQUENCE SET"
+_NO_SECTION = 1
+_SETUP_KINDS = ("ENCODING", "STDSTRINGS", "SEARCHPATH")
+_CUSTOM = 1
+_LARGE_OBJECTS_BLOCK = 3
+_INT_BYTES = 5
+_MAX_TOC_BYTES = 1024**3
+_END_OF_ROWS = b"\\.\n\n\n"
+
+# Most versions write each row as one chunk: a sign byte, four bytes of length, and the line. Matching many short rows
+# at once is several times faster than a loop.
+_RUN_ROWS = 64
+_RUN = re.compile(rb"\0..\0\0[^\n]*+\n" * _RUN_ROWS + rb"(?=\0)", re.DOTALL)
+_ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
+_SHORT_ROW_BYTES = 1024
+
+
+class InvalidDump(Exception):
+    """The bytes are not an archive that drkit can read."""
+
+
+class UnknownDumpVersion(InvalidDump):
+    """The archive comes from a pg_dump that is older than version 12, or newer than drkit."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TocEntry:
+    """One object of a dump. Texts are in the dump's encoding."""
+
+    id: int
+    has_data: int
+    catalog: bytes
+    oid: bytes
+    tag: bytes
+    kind: str
+    section: int
+    """Comments and privileges have the section of their object."""
+    definition: bytes
+    drop: bytes
+    copy: bytes
+    schema: bytes | None
+    tablespace: bytes | None
+    storage: bytes
+    """The encoded access method and relation kind."""
+    owner: bytes | None
+    dependencies: tuple[int, ...]
+    location: bytes
+    """The encoded offset or file name of the data."""
+
+    @property
+    def file_name(self) -> str:
+        """The file with the data, in a directory dump."""
+        return self.location[_INT_BYTES:].decode()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Toc:
+    """The header and the entries of a dump."""
+
+    header: bytes
+    client_version: str
+    codec: str
+    setup: tuple[TocEntry, ...]
+    """The entries that configure pg_restore's sessions."""
+    entries: tuple[TocEntry, ...]
+
+    def text(self, value: bytes | None) -> str:
+        return (value or b"").decode(self.codec, errors="replace")
+
+    def encode(self, text: str) -> bytes:
+        return text.encode(self.codec, errors="replace")
+
+    def name(self, entry: TocEntry) -> tuple[str, ...]:
+        """Return the entry's schema and name, unquoted."""
+        return self.text(entry.schema), self.text(entry.tag)
+
+    def serialize(self, entries: Iterable[TocEntry], *, session_setup: str) -> bytes:
+        """Return a TOC with only these entries, for which pg_restore runs ``session_setup`` in each session."""
+        setup = [
+            replace(entry, definition=entry.definition + self.encode(session_setup))
+            if entry.kind == "SEARCHPATH"
+            else entry
+            for entry in self.setup
+        ]
+        encoded = [_encode_entry(entry) for entry in (*setup, *entries)]
+        return b"".join([self.header, _integer(len(encoded)), *encoded])
+
+
+def _integer(value: int) -> bytes:
+    return bytes([value < 0]) + abs(value).to_bytes(4, "little")
+
+
+def _string(value: bytes | None) -> bytes:
+    return _integer(-1) if value is None else _integer(len(value)) + value
+
+
+def _encode_entry(entry: TocEntry) -> bytes:
+    dependencies = [b"%d" % number for number in entry.dependencies]
+    parts = (
+        _integer(entry.id),
+        _integer(entry.has_data),
+        *map(_string, (entry.catalog, entry.oid, entry.tag, entry.kind.encode())),
+        _integer(entry.section),
+        *map(_string, (entry.definition, entry.drop, entry.copy, entry.schema, entry.tablespace)),
+        entry.storage,
+        *map(_string, (entry.owner, b"false", *dependencies, None)),
+        entry.location,
+    )
+    return b"".join(parts)
+
+
+def _find_codec(setup: Iterable[TocEntry]) -> str:
+    statement = next((entry.definition for entry in setup if entry.kind == "ENCODING"), b"")
+    encoding = statement.decode(errors="replace").partition("'")[2].partition("'")[0]
+    try:
+        return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
+    except LookupError:  # such as SQL_ASCII
+        return "utf-8"
+
+
+class DumpReader:
+    """Reads an uncompressed archive from a stream of blocks. Its methods raise ``InvalidDump``."""
+
+    def __init__(self, blocks: Iterable[bytes]) -> None:
+        self._blocks = iter(blocks)
+        self._buffer, self._position, self._received = b"", 0, 0
+
+    @property
+    def offset(self) -> int:
+        """The number of bytes that were consumed."""
+        return self._received - len(self._buffer) + self._position
+
+    def remainder(self) -> Iterator[bytes]:
+        """Yield the bytes that were not consumed."""
+        yield self._take(len(self._buffer) - self._position)
+        yield from self._blocks
+
+    def read_toc(self) -> Toc:
+        header = self._take(11)
+        if not header.startswith(b"PGDMP"):
+            raise InvalidDump("the input does not appear to be a valid archive")
+        version, offset_bytes = tuple(header[5:7]), header[9] if header[10] == _CUSTOM else None
+        if not (1, 14) <= version <= (1, 16):
+            raise UnknownDumpVersion(f"drkit does not know version {version[0]}.{version[1]} of pg_dump's format")
+        header += self._take((1 if version >= (1, 15) else _INT_BYTES) + 7 * _INT_BYTES)  # compression and time
+        database, server, client = self._text(), self._text(), self._text()
+        entries: list[TocEntry] = []
+        for _ in range(self._integer()):
+            entries.append(self._entry(version, offset_bytes, entries[-1].section if entries else PRE_DATA))
+        setup = tuple(entry for entry in entries if entry.kind in _SETUP_KINDS)
+        return Toc(
+            header=header + b"".join(map(_string, (database, server, client))),
+            client_version=client.decode(errors="replace").partition(" ")[0],
+            codec=_find_codec(setup),
+            setup=setup,
+            entries=tuple(entry for entry in entries if entry.kind not in _SETUP_KINDS),
+        )
+
+    def _entry(self, version: tuple[int, ...], offset_bytes: int | None, current_section: int) -> TocEntry:
+        return TocEntry(
+            id=self._integer(),
+            has_data=self._integer(),
+            catalog=self._text(),
+            oid=self._text(),
+            tag=self._text(),
+            kind=self._text().decode(errors="replace"),
+            section=current_section if (section := self._integer()) == _NO_SECTION else section,
+            definition=self._text(),
+            drop=self._text(),
+            copy=self._text(),
+            schema=self._string(),
+            tablespace=self._string(),
+            storage=_string(self._string()) + self._take(_INT_BYTES if version >= (1, 16) else 0),
+            owner=self._string(),
+            # The first string is the obsolete "with OIDs".
+            dependencies=tuple(int(text) for text in iter(self._string, None) if text.isdigit()),
+            location=_string(self._string()) if offset_bytes is None else self._take(1 + offset_bytes),
+        )
+
+    def count_rows(self, totals: Mapping[int, RowTotals]) -> set[int]:
+        """Read the data after the TOC into the totals, by entry id. Return the ids that have data."""
+        found = set()
+        while self._position < len(self._buffer) or self._next_block():
+            kind, number = self._take(1)[0], self._integer()
+            found.add(number)
+            if kind == _LARGE_OBJECTS_BLOCK:
+                while self._integer():
+                    self._skip_chunks()
+            elif number in totals:
+                add_rows(self._row_chunks(totals[number]), totals[number])
+            else:
+                self._skip_chunks()
+        return found
+
+    def _skip_chunks(self) -> None:
+        while size := self._integer():
+            for _ in self._pieces(size):
+                pass
+
+    def _row_chunks(self, totals: RowTotals) -> Iterator[bytes]:
+        """Yield a table's data, except for runs of short rows, which are added to the totals directly."""
+        failed_in = None
+        while size := self._integer():
+            if size > _SHORT_ROW_BYTES:
+                yield from self._pieces(size)
+                continue
+            chunk = self._take(size)
+            yield chunk
+            if failed_in is not self._buffer and chunk.find(b"\n") == size - 1 > 0:
+                self._add_runs(totals)
+                failed_in = self._buffer
+
+    def _add_runs(self, totals: RowTotals) -> None:
+        while run := _RUN.match(self._buffer, self._position):
+            self._position = run.end()
+            if totals.checksum is None:
+                totals.rows += _RUN_ROWS
+            else:
+                totals.add(_ROW.findall(run[0]))
+
+    def _next_block(self) -> bool:
+        self._buffer, self._position = next(self._blocks, b""), 0
+        self._received += len(self._buffer)
+        return bool(self._buffer)
+
+    def _pieces(self, size: int) -> Iterator[bytes]:
+        while size > 0:
+            if self._position == len(self._buffer) and not self._next_block():
+                raise InvalidDump("the archive is truncated")
+            piece = self._buffer[self._position : self._position + size]
+            self._position += len(piece)
+            size -= len(piece)
+            yield piece
+
+    def _take(self, size: int) -> bytes:
+        start, end = self._position, self._position + size
+        if start <= end <= len(self._buffer):
+            self._position = end
+            return self._buffer[start:end]
+        return b"".join(self._pieces(size))
+
+    def _integer(self) -> int:
+        encoded = self._take(_INT_BYTES)
+        value = int.from_bytes(encoded[1:], "little")
+        return -value if encoded[0] else value
+
+    def _string(self) -> bytes | None:
+        size = self._integer()
+        if self.offset + size > _MAX_TOC_BYTES:
+            raise InvalidDump(f"the table of contents has more than {_MAX_TOC_BYTES} bytes")
+        return None if size < 0 else self._take(size)
+
+    def _text(self) -> bytes:
+        return self._string() or b""
+
+
+def add_rows(blocks: Iterable[bytes], totals: RowTotals) -> None:
+    """Add one table's data as pg_dump writes it, with its end marker, to the totals.
+
+    Raises:
+        InvalidDump: the end marker is missing.
+    """
+    end = b""
+    for block in blocks:
+        totals.feed(block)
+        end = end[-len(_END_OF_ROWS) :] + block[-len(_END_OF_ROWS) :]
+    if not end.endswith(_END_OF_ROWS):
+        raise InvalidDump("the rows of a table are truncated")
+    totals.add(_END_OF_ROWS.splitlines(keepends=True), sign=-1)

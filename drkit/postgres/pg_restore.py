@@ -1,0 +1,241 @@
+"""Run pg_restore on selected entries of a dump, and report which statements PostgreSQL refused.
+
+Each run gets its own table of contents, in which every statement carries its entry's id. pg_restore quotes a refused
+statement, so the id shows what is missing.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+import re
+import subprocess
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Protocol
+
+from drkit.common import process
+from drkit.common.errors import RestoreFailed
+from drkit.common.streams import widen_pipe, write_all
+from drkit.postgres.connection import libpq_environment
+from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump
+from drkit.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.postgres.connection import Dsn
+    from drkit.postgres.dump_format import Toc, TocEntry
+
+
+SESSION_OPTIONS = (
+    "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"
+    " -c default_transaction_read_only=off -c exit_on_error=off"
+)
+
+_ENTRY_ID = re.compile(r"drkit entry (\d+)")
+_MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
+_SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
+_COMPLETED = "errors ignored on restore"
+_SERVER_FAILURE = re.compile(
+    r"^pg_restore: error: .*(FATAL:|PANIC:|server closed the connection|no connection to the server|SSL SYSCALL"
+    r"|ERROR:  (out of memory|canceling statement|could not (extend|write|read|fsync|resize|create file)))",
+    re.MULTILINE,
+)
+"""Errors that say nothing about the object. They fail the load, which can then be resumed."""
+_UNKNOWN_TO_OLDER_SERVERS = "SET transaction_timeout = 0;"
+
+
+class PgRestore(Protocol):
+    """pg_restore, connected to one database."""
+
+    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
+        """Pass an archive of ``size`` bytes to the program, and return its exit status and stderr.
+
+        Args:
+            as_file: provide the archive as a file instead of a pipe, as ``--jobs`` requires.
+
+        Raises:
+            RestoreFailed: the exit status is unknown.
+        """
+        ...
+
+
+def pg_restore_command(program: Sequence[str], database: str, extra: Sequence[str] = ()) -> list[str]:
+    """Return a pg_restore command line. All connection parameters but the database come from the environment."""
+    name = database.replace("\\", "\\\\").replace("'", "\\'")
+    return [*program, "--no-password", f"--dbname=dbname='{name}'", *extra]
+
+
+@contextmanager
+def restore_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
+    """Yield the environment and file descriptors for pg_restore, including ``SESSION_OPTIONS``."""
+    with libpq_environment(dsn) as (env, descriptors):
+        yield {**env, "PGOPTIONS": f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()}, descriptors
+
+
+@dataclass(frozen=True)
+class LocalPgRestore:
+    """A ``PgRestore`` on this machine. It writes nothing to disk."""
+
+    program: Sequence[str]
+    dsn: Dsn
+
+    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:  # noqa: ARG002 - reads until EOF
+        argv = pg_restore_command(self.program, self.dsn.database, options)
+        with ExitStack() as stack:
+            env, descriptors = stack.enter_context(restore_environment(self.dsn))
+            errors = stack.enter_context(os.fdopen(os.memfd_create("errors"), "a+b"))
+            if as_file:
+                file = stack.enter_context(os.fdopen(os.memfd_create("archive"), "wb"))
+                file.writelines(blocks)
+                file.flush()
+                argv.append(f"/proc/self/fd/{file.fileno()}")
+                blocks, descriptors = (), (*descriptors, file.fileno())
+            fcntl.fcntl(errors, fcntl.F_SETFL, os.O_APPEND)  # parallel workers share the file
+            child = process.spawn(
+                argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=descriptors
+            )
+            stack.callback(process.stop, child)
+            assert child.stdin is not None  # noqa: S101 - opened above
+            widen_pipe(child.stdin.fileno())
+            with suppress(BrokenPipeError):  # the exit status tells whether it needed the rest
+                for block in blocks:
+                    write_all(child.stdin.fileno(), memoryview(block))
+            child.stdin.close()
+            status = child.wait()
+            errors.seek(0)
+            return status, errors.read()
+
+
+class StoredDump:
+    """A dump that can be read repeatedly. The caller must ``close`` it.
+
+    Args:
+        content: the directory of a directory dump, or a function that streams a custom-format dump of ``size`` bytes.
+    """
+
+    def __init__(self, content: Path | Callable[[], Generator[bytes]], size: int) -> None:
+        self._content, self._size = content, size
+        self._streams = ExitStack()
+        self._unread: DumpReader | None = None
+        self.toc, self._unread = self._open()
+
+    @property
+    def is_directory(self) -> bool:
+        return not callable(self._content)
+
+    def close(self) -> None:
+        self._streams.close()
+
+    def _open(self) -> tuple[Toc, DumpReader]:
+        if callable(self._content):
+            blocks = self._content()
+            self._streams.callback(blocks.close)
+            reader = DumpReader(blocks)
+        else:
+            reader = DumpReader([(self._content / "toc.dat").read_bytes()])
+        try:
+            return reader.read_toc(), reader
+        except InvalidDump as error:
+            _drain(reader.remainder())  # a wrong checksum would be the real cause
+            raise RestoreFailed(
+                f"cannot read the dump: {error}", "extract it with drkit restore --into DIR, and run pg_restore on it"
+            ) from error
+
+    def verify(self) -> None:
+        """Read the stream to its end, where its checksum is compared, unless that has happened."""
+        if self._unread is not None:
+            _drain(self._unread.remainder())
+            self._unread = None
+
+    def run(
+        self, program: PgRestore, entries: Sequence[TocEntry], *options: str, parallel: bool = False
+    ) -> tuple[int, str]:
+        """Restore the entries, and return pg_restore's exit status and stderr.
+
+        Raises:
+            RestoreFailed: the server or the connection failed.
+        """
+        toc = self.toc.serialize(map(_mark, entries), session_setup=set_statement(NEUTRAL_SETTINGS, local=False))
+        if not callable(self._content):
+            (self._content / "toc.dat").write_bytes(toc)
+            status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
+        elif any(entry.has_data for entry in entries):
+            reader, self._unread = self._unread or self._open()[1], None
+            size, data = len(toc) + self._size - reader.offset, reader.remainder()
+            status, stderr = program.run(options, itertools.chain([toc], data), size, as_file=False)
+            _drain(data)
+        else:
+            status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
+        text = self.toc.text(stderr)
+        if status not in (0, 1) or _SERVER_FAILURE.search(text):
+            raise restore_error(status, text)
+        return status, text
+
+
+def _drain(blocks: Iterable[bytes]) -> None:
+    for _ in blocks:
+        pass
+
+
+def _mark(entry: TocEntry) -> TocEntry:
+    marker = b"drkit entry %d" % entry.id
+    if entry.kind == TABLE_DATA:
+        return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
+    # pg_restore parses the definitions of large objects.
+    if not entry.definition or entry.kind.startswith("BLOB") or entry.tag.startswith(b"LARGE OBJECT"):
+        return entry
+    return replace(entry, definition=b"%s\n/* %s */\n" % (entry.definition, marker))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreError:
+    """One error in pg_restore's output."""
+
+    entry_id: int | None
+    """``None`` for statements that pg_restore generates, such as ``ALTER … OWNER``."""
+    reason: str
+    """Without the details, which may quote rows."""
+    statement: str
+
+
+def parse_errors(stderr: str) -> list[RestoreError]:
+    """Return the errors of a run without ``--jobs``."""
+    errors = []
+    for message in _MESSAGE_START.split(stderr):
+        first_line, statement = message.partition("\n")[0], message.partition("\nCommand was: ")[2].strip()
+        if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
+            ids, reason = _ENTRY_ID.findall(statement or first_line), _SERVER_ERROR.search(first_line)
+            errors.append(
+                RestoreError(
+                    entry_id=int(ids[-1 if statement else 0]) if ids else None,
+                    reason=reason[1] if reason else first_line.removeprefix("error: "),
+                    statement=statement,
+                )
+            )
+    return errors
+
+
+def refused_ids(stderr: str) -> set[int]:
+    """Return the entries that a run with ``--jobs`` did not restore. The messages of its workers may be interleaved."""
+    return set(map(int, _ENTRY_ID.findall(stderr)))
+
+
+def require_completed(status: int, stderr: str) -> None:
+    """Raise ``RestoreFailed`` unless pg_restore has tried every entry."""
+    if status != 0 and _COMPLETED not in stderr.rstrip().rpartition("\n")[2]:
+        raise restore_error(status, stderr)
+
+
+def restore_error(status: int, stderr: str) -> RestoreFailed:
+    """Describe a failed run, without the quoted statements."""
+    messages = [message.partition("\nCommand was: ")[0] for message in _MESSAGE_START.split(stderr)]
+    return RestoreFailed(f"pg_restore ended with status {status}\n" + process.tail("\n".join(dict.fromkeys(messages))))
+
+
+def is_refusal(stderr: str) -> bool:
+    """Return whether the server rejected a statement, as opposed to a failure of pg_restore itself."""
+    return _SERVER_ERROR.search(stderr) is not None
