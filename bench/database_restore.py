@@ -9,6 +9,7 @@ from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.meter import Program
 from bench.testbed import DATABASES, PASSPHRASE, SPARE, borg, dump_to_file
 from drkit.common.errors import DrkitError
+from drkit.postgres.pg_restore import SESSION_OPTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 
 RESTORE = "restore"
-FROM_FILE, FROM_FILE_ANALYZED = "pg_restore from a file", "pg_restore from a file, analyze"
+FROM_FILE, FROM_FILE_ANALYZED = "pg_restore --jobs 2 from a file", "pg_restore --jobs 2 from a file, analyze"
 FROM_VAULT = "borg extract | pg_restore"
 BORGMATIC = "borgmatic restore"
 _TARGET = 1.1
@@ -36,9 +37,9 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
     dump_to_file(testbed, _DATABASE, dump)
     methods: dict[str, Callable[[], list[Pipeline]]] = {
         "drkit": lambda: [(drkit.program("restore", "--to", SPARE, "--only", f"database/{_DATABASE}", "--json"),)],
-        FROM_FILE: lambda: [(_pg_restore(testbed, str(dump)),)],
+        FROM_FILE: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),)],
         FROM_VAULT: lambda: [_from_vault(testbed, drkit)],
-        FROM_FILE_ANALYZED: lambda: [(_pg_restore(testbed, str(dump)),), (_analyze(testbed),)],
+        FROM_FILE_ANALYZED: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),), (_analyze(testbed),)],
         BORGMATIC: lambda: [(borgmatic.restore(_DATABASE),)],
     }
     for number in range(1, rounds + 1):
@@ -62,9 +63,10 @@ def _measure_restore(testbed: Testbed, results: Results, method: str, jobs: Sequ
     _check_row_count(testbed, _DATABASE if method == BORGMATIC else SPARE)
 
 
-def _pg_restore(testbed: Testbed, *file: str) -> Program:
-    argv = [testbed.client("pg_restore"), "--exit-on-error", "-d", SPARE, *file]
-    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq()})
+def _pg_restore(testbed: Testbed, *arguments: str) -> Program:
+    """Return pg_restore with the session options that drkit uses."""
+    argv = [testbed.client("pg_restore"), "--exit-on-error", "-d", SPARE, *arguments]
+    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq(), "PGOPTIONS": SESSION_OPTIONS})
 
 
 def _analyze(testbed: Testbed) -> Program:

@@ -92,6 +92,14 @@ def restore(
     accept_data_loss: Annotated[
         bool, typer.Option("--accept-data-loss", help="Start workloads with empty volumes if there is no backup.")
     ] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")
+    ] = False,
+    table: Annotated[
+        str, typer.Option(metavar="NAME", help="Restore one table of the --only database, beside the live table.")
+    ] = "",
+    new_name: Annotated[str, typer.Option("--as", metavar="NAME", help="The new name of the --table.")] = "",
+    where: Annotated[str, typer.Option(metavar="SQL", help="Restore only these rows of the --table.")] = "",
     destroy: Annotated[
         bool,
         typer.Option("--destroy", help="Delete what the last restore to this target created, unless in production."),
@@ -111,7 +119,9 @@ def restore(
     """Restore a cluster or databases and verify the result."""
     from drkit.cli import restore_options
     from drkit.cli.restore_command import RestoreCommand, run_reap
+    from drkit.cli.restore_table import check_table_options, run_table_restore
     from drkit.common.config.loader import find_config, load_config
+    from drkit.restore.databases.single_table import TableRequest
     from drkit.restore.request import RestoreRequest
 
     request = RestoreRequest(
@@ -128,7 +138,14 @@ def restore(
         expires=restore_options.parse_expiry(rehearsal),
         accept_incomplete=accept_incomplete,
         accept_data_loss=accept_data_loss,
+        strict=strict,
     )
+    if table or new_name or where:
+        table_request = TableRequest(table=table, new_name=new_name, where=where)
+        check_table_options(request, table_request, has_other_action=any((into, plan, resume, destroy, reap)))
+        planner = RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm).create_planner(request)
+        run_table_restore(planner, request, table_request, to=to, as_json=as_json)
+        return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
     if reap:
         run_reap(load_config(find_config(config_file)), to, as_json=as_json)

@@ -60,7 +60,7 @@ class RestoreCommand:
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
-        planning = self._create_planner(request)
+        planning = self.create_planner(request)
         selected = select_sources(request, planning.catalog, request.only, expected_sources_if_any(self._setup.config))
         require_configured_vaults(selected.chosen, self._setup.vaults)
         sources = planning.usable_copies(selected.chosen)
@@ -108,7 +108,7 @@ class RestoreCommand:
     def show_plan(self, request: RestoreRequest, *, resume: bool) -> None:
         """Print the steps, their estimated duration and any missing target settings (``--plan``)."""
         self._check_options(request)
-        planning = self._create_planner(request)
+        planning = self.create_planner(request)
         if resume:
             plan = self._interrupted_run(request)[1]
         else:
@@ -139,7 +139,7 @@ class RestoreCommand:
         """Start a restore, or resume an interrupted one."""
         self._check_options(request)
         run, interrupted = self._interrupted_run(request) if resume else (None, None)
-        planning = self._create_planner(request)
+        planning = self.create_planner(request)
         if interrupted is not None:
             plan, selected = interrupted, planning.resolve_sources(interrupted)
         else:
@@ -173,7 +173,7 @@ class RestoreCommand:
         if request.replace and not self._target().creates_servers:
             raise UsageError(f"--replace: target {self._to} uses existing servers, which keep their names")
 
-    def _create_planner(self, request: RestoreRequest) -> RestorePlanner:
+    def create_planner(self, request: RestoreRequest) -> RestorePlanner:
         setup = self._setup
         # Before the vaults are listed: a backup that ends in between would look missing.
         recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)

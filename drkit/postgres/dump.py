@@ -94,7 +94,6 @@ class DatabaseDump:
         # The program's pipe is closed when it is stopped, while the thread may still be reading.
         incoming = os.dup(self._producer.fileno())
         stop_producer = cleanup.pop_all().close
-        cleanup.callback(os.close, incoming)
         self._stream = cleanup.enter_context(
             background_stream(partial(self._inspect, incoming), stop_producer, self._finish_producer)
         )
@@ -185,8 +184,8 @@ class DatabaseDump:
         """Pass the dump on, and return its tables and sequences, or nothing if its format is unknown."""
         blocks = _pass_on(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
-        reader = DumpReader(blocks if directory is None else [(directory / "toc.dat").read_bytes()])
         try:
+            reader = DumpReader(blocks if directory is None else [(directory / "toc.dat").read_bytes()])
             toc = reader.read_toc()
             self._client_version = toc.client_version
             return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
@@ -232,12 +231,14 @@ class DatabaseDump:
 
 
 def _pass_on(incoming: int, write: Callable[[bytes], None]) -> Iterator[bytes]:
+    """Copy and yield blocks. Close the input as soon as that ends, so that its writer cannot stay blocked."""
     widen_pipe(incoming)
-    while block := os.read(incoming, _BLOCK):
-        write(block)
-        yield block
-        if len(block) < _GATHER_BYTES:  # pg_dump writes 4 kB at a time, and each block has a fixed cost
-            time.sleep(_GATHER_SECONDS)
+    with os.fdopen(incoming, "rb", buffering=0) as pipe:
+        while block := pipe.read(_BLOCK):
+            write(block)
+            yield block
+            if len(block) < _GATHER_BYTES:  # pg_dump writes 4 kB at a time, and each block has a fixed cost
+                time.sleep(_GATHER_SECONDS)
 
 
 def _count_files(toc: Toc, directory: Path, totals: Mapping[int, RowTotals]) -> set[int]:

@@ -107,6 +107,20 @@ class Toc:
         return b"".join([self.header, _integer(len(encoded)), *encoded])
 
 
+def statement_entry(toc: Toc, number: int, statement: str) -> TocEntry:
+    """Return a new entry that runs a statement. ``number`` counts the new entries, from 1."""
+    highest = max(entry.id for entry in (*toc.setup, *toc.entries))
+    return replace(toc.setup[0], id=highest + number, kind="STATEMENT", definition=toc.encode(statement))
+
+
+def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
+    """Return a new entry and its empty data block. pg_restore waits at the entry until it has read that block."""
+    entry = statement_entry(toc, number, "")
+    unknown_offset = b"\1" + entry.location[1:]
+    entry = replace(entry, kind=TABLE_DATA, section=DATA, has_data=1, copy=b"select;", location=unknown_offset)
+    return entry, b"\1" + _integer(entry.id) + _integer(0)
+
+
 def _integer(value: int) -> bytes:
     return bytes([value < 0]) + abs(value).to_bytes(4, "little")
 

@@ -19,7 +19,7 @@ from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import widen_pipe, write_all
 from drkit.postgres.connection import libpq_environment
-from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump
+from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump, barrier_entry, statement_entry
 from drkit.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
 
 if TYPE_CHECKING:
@@ -152,9 +152,17 @@ class StoredDump:
             self._unread = None
 
     def run(
-        self, program: PgRestore, entries: Sequence[TocEntry], *options: str, parallel: bool = False
+        self,
+        program: PgRestore,
+        entries: Sequence[TocEntry],
+        *options: str,
+        parallel: bool = False,
+        suffix: bytes = b"",
     ) -> tuple[int, str]:
         """Restore the entries, and return pg_restore's exit status and stderr.
+
+        Args:
+            suffix: additional data blocks, which follow the stream once its checksum has matched.
 
         Raises:
             RestoreFailed: the server or the connection failed.
@@ -165,8 +173,8 @@ class StoredDump:
             status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
         elif any(entry.has_data for entry in entries):
             reader, self._unread = self._unread or self._open()[1], None
-            size, data = len(toc) + self._size - reader.offset, reader.remainder()
-            status, stderr = program.run(options, itertools.chain([toc], data), size, as_file=False)
+            size, data = len(toc) + self._size - reader.offset + len(suffix), reader.remainder()
+            status, stderr = program.run(options, itertools.chain([toc], data, [suffix]), size, as_file=False)
             _drain(data)
         else:
             status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
@@ -174,6 +182,25 @@ class StoredDump:
         if status not in (0, 1) or _SERVER_FAILURE.search(text):
             raise restore_error(status, text)
         return status, text
+
+    def run_atomically(
+        self, program: PgRestore, entries: Sequence[TocEntry], *options: str, before: str = "", after: str = ""
+    ) -> None:
+        """Restore tables in one transaction between two scripts, or raise ``RestoreFailed``.
+
+        Unlike ``--single-transaction``, this works with an older server, and commits only after the entire archive has
+        matched its checksum. Privileges, large objects and materialized views would not be part of the transaction.
+        """
+        script = [statement_entry(self.toc, 1, f"begin; {before}"), *entries]
+        suffix = b""
+        if not self.is_directory:
+            barrier, suffix = barrier_entry(self.toc, 2)
+            script.append(barrier)
+        script.append(statement_entry(self.toc, 3, f"{after} commit;"))
+        status, stderr = self.run(program, script, *options, suffix=suffix)
+        if errors := parse_errors(stderr):
+            raise RestoreFailed(f"pg_restore failed: {errors[0].reason}", "fix the cause and run the command again")
+        require_completed(status, stderr)
 
 
 def _drain(blocks: Iterable[bytes]) -> None:

@@ -33,6 +33,7 @@ class RestoreRequest:
         expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
         accept_incomplete: continue even if sources are missing.
         accept_data_loss: start workloads even if their volumes have no backup.
+        strict: fail if PostgreSQL refuses any object of a database. Resuming with ``accept_incomplete`` lifts it.
     """
 
     replace: bool = False
@@ -48,6 +49,7 @@ class RestoreRequest:
     expires: str = ""
     accept_incomplete: bool = False
     accept_data_loss: bool = False
+    strict: bool = False
 
     @property
     def shapes_plan(self) -> bool:
@@ -75,5 +77,8 @@ class RestoreRequest:
     def resumed_with(self, later: RestoreRequest) -> RestoreRequest:
         """Return this request plus the switches given with ``--resume``, which apply to that attempt only."""
         return dataclasses.replace(
-            self, old_is_dead=self.old_is_dead or later.old_is_dead, switch_off=self.switch_off or later.switch_off
+            self,
+            old_is_dead=self.old_is_dead or later.old_is_dead,
+            switch_off=self.switch_off or later.switch_off,
+            strict=later.strict or (self.strict and not later.accept_incomplete),
         )

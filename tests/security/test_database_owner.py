@@ -7,16 +7,17 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import psycopg
 import pytest
 
 from drkit.backup.datastore.external_datastores import _query_kine
 from drkit.backup.sources.dsn_databases import GlobalsSource
 from drkit.common.errors import SourceFailed
-from drkit.postgres import dump, fingerprints, system_catalog
+from drkit.postgres import dump, name_locks, system_catalog
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.sql_session import StatementFailed, quote_identifier
+from drkit.postgres.sql_session import quote_identifier
 from tests.contract.pooler import pooler
 from tests.lab.fake_pod import LocalPod
 
@@ -61,6 +62,10 @@ ATTACKS = {
         create cast (item as text) with function as_text(item)""",
     "index expression": "create index on item ((id + trap()))",
     "index predicate": "create index on item (id) where id > trap()",
+    "materialized view": """create materialized view stored as select 1 as id; create index on stored ((id + trap()));
+        create materialized view plain as select 1 as v;
+        create function as_text(plain) returns text language sql as 'select public.trap()::text';
+        create cast (plain as text) with function as_text(plain)""",
     "statistics": "create statistics estimate on (id + trap()) from item; analyze item",
     "views, domains and defaults": """create view plain as select trap();
         create materialized view stored as select trap();
@@ -167,24 +172,80 @@ def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> N
     assert attacker.sprung() == []
 
 
-@pytest.mark.parametrize(
-    "swap",
-    [
-        "alter table item rename to old; create view item as select trap() as id",
-        "alter sequence item_id_seq rename to old; create view item_id_seq as select trap() last_value, true is_called",
-    ],
-    ids=["table", "sequence"],
-)
-def test_relation_replaced_by_a_view_after_the_snapshot(attacker: Attacker, reach: Reach, swap: str) -> None:
-    """Names come from the snapshot but resolve to the newest object; a view in that place is refused."""
-    name = attacker.own(TABLES)
-    with closing(reach(name).connect()) as session:
-        fingerprints.prepare_session(session)
-        session.execute("begin isolation level repeatable read, read only")
-        session.execute("select 1")
-        attacker.run(name, swap)
-        with pytest.raises(StatementFailed, match="view"):
-            _ = fingerprints.take_fingerprint(session, content=False), fingerprints.read_sequences(session)
+DECOY = """create table {name} (last_value int8, is_called bool); insert into {name} values (1, true);
+    create index on {name} ((last_value + public.trap()));"""
+SHOP = "create schema shop; create sequence shop.counter;"
+SWAPS = {
+    "table": "alter table item rename to old; create view item as select trap() as id",
+    "sequence": "alter sequence shop.counter rename to old;" + DECOY.format(name="shop.counter"),
+    "dropped sequence": "drop sequence shop.counter;" + DECOY.format(name="shop.counter"),
+    "sequence by view": "drop sequence shop.counter; create view shop.counter as select trap() last_value, true is_called",
+    "schema": "alter schema shop rename to old; create schema shop;" + DECOY.format(name="shop.counter"),
+}
+
+
+def _interfere(monkeypatch: pytest.MonkeyPatch, module: Any, function: str, action: Callable[[], None]) -> None:
+    """Let the attacker win the race: run ``action`` just before drkit calls the function."""
+    original = getattr(module, function)
+
+    def late(*arguments: Any, **keywords: Any) -> Any:
+        action()
+        return original(*arguments, **keywords)
+
+    monkeypatch.setattr(module, function, late)
+
+
+@pytest.mark.parametrize("swap", ["sequence", "schema"])
+def test_swap_springs_the_trap_without_locks(
+    attacker: Attacker, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch, swap: str
+) -> None:
+    if postgres.major >= 18:
+        pytest.skip("pg_dump 18 reads sequences by OID")
+    name = attacker.own(SHOP)
+    monkeypatch.setattr(name_locks, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
+    _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
+    assert attacker.sprung()
+
+
+@pytest.mark.parametrize("swap", SWAPS)
+def test_relation_replaced_after_the_snapshot(
+    attacker: Attacker, reach: Reach, monkeypatch: pytest.MonkeyPatch, swap: str
+) -> None:
+    """Names come from the snapshot but resolve to the newest object. The backup notices, and starts again."""
+    name = attacker.own(TABLES + SHOP)
+    _interfere(monkeypatch, name_locks, "lock_names", lambda: attacker.run(name, SWAPS[swap]))
+    with pytest.raises(dump.TablesBusy):
+        _back_up(reach(name), content=False)
+    assert attacker.sprung() == []
+
+
+def test_names_stay_locked_while_pg_dump_runs(attacker: Attacker, reach: Reach) -> None:
+    name = attacker.own(TABLES + SHOP)
+    access = reach(name)
+    with closing(dump.start_dump(access, content=False)):
+        for swap, script in SWAPS.items():
+            if swap != "schema" or "archivist" not in access.display_name:  # only a superuser can lock a schema
+                with pytest.raises(psycopg.errors.LockNotAvailable):
+                    attacker.run(name, "set lock_timeout = '20ms';" + script)
+    assert attacker.sprung() == []
+
+
+def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attacker, reach: Reach) -> None:
+    """The index is not in the snapshot, but the planner evaluates it."""
+    name = attacker.own("""create materialized view stored as select 1 as id;
+        create function climb() returns int immutable language plpgsql as $$ begin
+            begin perform set_config('role', 'none', false); exception when others then null; end;
+            begin perform set_config('session_authorization', session_user, false); exception when others then null; end;
+            if current_user <> 'mallory' then perform public.trap(); end if;
+            return 0;
+        end $$""")
+    with closing(dump.start_dump(reach(name), content=False)) as running:
+        attacker.run(name, "create index on stored ((id + climb()))")
+        while os.read(running.fileno(), 65536):
+            pass
+        running.finish()
+        digest = running.facts().proof["materialized_views"]["public.stored"]
+    assert (digest is None) == ("archivist" in running.access.display_name)
     assert attacker.sprung() == []
 
 

@@ -9,6 +9,7 @@ from tempfile import gettempdir
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
+from drkit.common.redaction import mask
 from drkit.points.archive_reader import read_globals
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.restore.context import parse_cluster_name
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.connection import Dsn
+    from drkit.postgres.load_dump import RefusedObject
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
     from drkit.restore.engine.journal import RestoreHistory
@@ -114,7 +116,8 @@ class DatabaseRestore:
         source = self._source(call.step)
         text = read_globals(self._vaults[source.vault], source)
         created = [
-            load_and_verify.create_roles(server, text, None if all_roles else needed) for server in servers.values()
+            load_and_verify.create_roles(server, text, None if all_roles else needed, _on_refusal(call, self._plan))
+            for server in servers.values()
         ]
         return {"roles_made": [role for names in created for role in names]}
 
@@ -122,7 +125,7 @@ class DatabaseRestore:
         for difference in load_and_verify.create_database(self._target_database(call.step)):
             call.warn(difference)
 
-    def _load(self, call: StepCall) -> None:
+    def _load(self, call: StepCall) -> dict[str, Any]:
         database = self._target_database(call.step)
         # A prefetched archive can be read only once, so a retry reopens it.
         opened = self._opened.pop(database.source.name, None)
@@ -130,7 +133,7 @@ class DatabaseRestore:
         origin = DumpOrigin(self._vaults[database.source.vault], opened, staging, call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(self._steps(database_plan.LOAD)))
-        load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry)
+        return _load(call, database, origin, sessions=sessions, strict=self._plan.request.strict)
 
     def _steps(self, action: str) -> Sequence[Step]:
         return [step for step in self._plan.steps if step.action == action]
@@ -147,19 +150,53 @@ class DatabaseRestore:
         return NetworkDatabase(dsn, None, tuple(self._config.postgresql.bin_dirs))
 
 
+def _on_refusal(call: StepCall, plan: RestorePlan) -> Callable[[RefusedObject], None] | None:
+    if plan.request.strict:
+        return None
+    return lambda item: call.partial(item.what, reason=item.reason, retry=item.statement)
+
+
+def _load(
+    call: StepCall, database: TargetDatabase, origin: DumpOrigin, *, sessions: int, strict: bool
+) -> dict[str, Any]:
+    result = load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry, strict=strict)
+    _warn(call, database, result.warnings)
+    for item in result.refused:
+        call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.statement)
+    return {"missing_data": result.missing} if result.missing else {}
+
+
+def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        call.warn(f"{database.destination.database}: {warning}")
+
+
+def _verify(call: StepCall, database: TargetDatabase) -> None:
+    fingerprint = database.source.details["proof"]
+    # The journal masks secrets, even inside names.
+    reported = {mask(name) for step in call.step.needs for name in call.results.get(step, {}).get("missing_data", ())}
+    missing = [name for name in (*fingerprint["tables"], *fingerprint["sequences"]) if mask(name) in reported]
+    _warn(call, database, load_and_verify.verify_database(database, missing))
+    has_checksums = any("checksum" in table for table in fingerprint["tables"].values())
+    compared = "row counts and checksums" if has_checksums else "row counts"
+    call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
+
+
 def post_load_actions(get_database: Callable[[StepCall], TargetDatabase]) -> dict[str, StepAction]:
     """Return the actions that follow the load step, which are the same for every kind of server."""
+
+    def analyze(call: StepCall) -> None:
+        database = get_database(call)
+        _warn(call, database, load_and_verify.analyze_database(database))
 
     def apply_settings(call: StepCall) -> None:
         for difference in load_and_verify.restore_properties(get_database(call), resumed=call.is_retry):
             call.warn(difference)
 
     return {
-        database_plan.ANALYZE: StepAction(
-            lambda call: load_and_verify.analyze_database(get_database(call)), CONCURRENCY_GROUPS[database_plan.ANALYZE]
-        ),
+        database_plan.ANALYZE: StepAction(analyze, CONCURRENCY_GROUPS[database_plan.ANALYZE]),
         database_plan.VERIFY: StepAction(
-            lambda call: load_and_verify.verify_database(get_database(call)), CONCURRENCY_GROUPS[database_plan.VERIFY]
+            lambda call: _verify(call, get_database(call)), CONCURRENCY_GROUPS[database_plan.VERIFY]
         ),
         database_plan.RENAME_DATABASE: StepAction(
             lambda call: load_and_verify.rename_database(get_database(call)),
@@ -194,7 +231,7 @@ class PodDatabaseSteps:
         source = self._context.sources[call.step.details.source]
         text = read_globals(self._context.vaults[source.vault], source)
         server = self._destination(call, call.step.details_as(RolesDetails).cluster, "postgres")
-        return {"roles_made": load_and_verify.create_roles(server, text, None)}
+        return {"roles_made": load_and_verify.create_roles(server, text, None, _on_refusal(call, self._context.plan))}
 
     def _create(self, call: StepCall) -> None:
         database = self._target_database(call)
@@ -203,11 +240,11 @@ class PodDatabaseSteps:
         for difference in load_and_verify.create_database(database):
             call.warn(difference)
 
-    def _load(self, call: StepCall) -> None:
+    def _load(self, call: StepCall) -> dict[str, Any]:
         database = self._target_database(call)
         staging = self._context.config.staging or Path(gettempdir())
         origin = DumpOrigin(self._context.vaults[database.source.vault], None, staging, call.task)
-        load_and_verify.load_dump(database, origin, sessions=self._sessions, resumed=call.is_retry)
+        return _load(call, database, origin, sessions=self._sessions, strict=self._context.plan.request.strict)
 
     def _target_database(self, call: StepCall) -> TargetDatabase:
         details = call.step.details_as(DatabaseDetails)

@@ -12,14 +12,15 @@ import json
 import shlex
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
+from tempfile import gettempdir
 from typing import TYPE_CHECKING
 
 from drkit.backup.datastore.external_datastores import tunnel_to_postgresql
 from drkit.cluster import k3s
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, WrongKey
-from drkit.common.piped_process import PipedProcess
-from drkit.points.archive_reader import open_checked, stream_archive
-from drkit.postgres import pg_restore, programs, system_catalog
+from drkit.points.archive_reader import open_checked, open_stored_dump
+from drkit.postgres import programs, system_catalog
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.sql_session import quote_identifier
 from drkit.restore.databases import target_database
@@ -234,19 +235,12 @@ def _has_kine_table(server: NetworkDatabase) -> bool:
 
 
 def _load(server: NetworkDatabase, archive: DatastoreArchive) -> None:
-    major = int(str(archive.source.details["versions"]["postgresql"]).partition(".")[0])
     with database_session(server) as session:
-        major = max(major, target_database.server_major(session))
-    # The table must belong to the role that k3s connects as, regardless of its original owner.
-    options = ["--single-transaction", "--no-owner", "--no-privileges"]
-    with pg_restore.restore_environment(server.dsn) as (env, descriptors):
-        program = programs.find_client("pg_restore", major, server.bin_dirs)
-        sink = PipedProcess(pg_restore.pg_restore_command([program], server.database, options), env, descriptors)
-    try:
-        stream_archive(archive.vault, archive.source, sink.write)
-        sink.finish()
-    finally:
-        sink.stop()
+        major = max(programs.client_major(archive.source.details), target_database.server_major(session))
+    with open_stored_dump(archive.vault, archive.source, Path(gettempdir()), None) as dump:
+        # The table must belong to the role that k3s connects as, regardless of its original owner.
+        options = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
+        dump.run_atomically(server.pg_restore(major), dump.toc.entries, *options)
 
 
 def external_etcd_commands(settings: K3sSettings, snapshot: str) -> str:

@@ -27,9 +27,9 @@ RENAME_DATABASE = "rename-database"
 
 _TITLES = {
     CREATE: "create a staging database, unless the database exists",
-    LOAD: "load the dump into the staging database, or in one transaction",
+    LOAD: "load the dump into the staging database, or into the empty one",
     ANALYZE: "collect planner statistics",
-    VERIFY: "count rows and compare with the backup's fingerprint",
+    VERIFY: "compare row counts, and any checksums, with the backup",
     RENAME_DATABASE: "give the staging database its final name",
     SETTINGS: "restore the database's owner, privileges, settings and comment",
 }

@@ -13,10 +13,9 @@ import pytest
 from drkit.backup.verify.deep_verification import create_scratch_database
 from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
-from drkit.common.errors import RestoreFailed
 from drkit.common.progress import PlainReporter
-from drkit.postgres import load_dump
 from drkit.postgres.connection import libpq_environment
+from drkit.postgres.pg_restore import LocalPgRestore
 from drkit.postgres.scratch import container
 from drkit.postgres.scratch.start import start_scratch_server
 from tests.conftest import SMALL
@@ -79,22 +78,18 @@ def test_client_programs_dump_and_load(start: Start) -> None:
         with libpq_environment(scratch.dsn("one")) as (env, _):
             dumped = process.run([*scratch.client("pg_dump"), "--format=custom"], deadline=60, env=env)
         assert dumped.status == 0, dumped.stderr
-        with load_dump.transaction_loader(scratch.client("pg_restore"), scratch.dsn("other")) as sink:
-            sink.write(dumped.stdout)
-            sink.finish()
+        program = LocalPgRestore(scratch.client("pg_restore"), scratch.dsn("other"))
+        assert program.run([], [dumped.stdout], len(dumped.stdout), as_file=False) == (0, b"")
         with scratch.dsn("other").connect() as connection:
             assert connection.execute("select count(*), sum(amount) from purchase").fetchone() == (2000, 2001000)
 
 
 def test_client_failure_is_reported_with_its_stderr(start: Start) -> None:
-    with (
-        start() as scratch,
-        load_dump.transaction_loader(scratch.client("pg_restore"), scratch.dsn("postgres")) as sink,
-    ):
-        with suppress(RestoreFailed):  # pg_restore may exit before it reads
-            sink.write(b"this is no dump")
-        with pytest.raises(RestoreFailed, match=r"pg_restore: error"):
-            sink.finish()
+    with start() as scratch:
+        program = LocalPgRestore(scratch.client("pg_restore"), scratch.dsn("postgres"))
+        status, stderr = program.run([], [b"this is no dump"], 15, as_file=False)
+    assert status == 1
+    assert b"pg_restore: error" in stderr
 
 
 def test_other_users_cannot_connect(start: Start) -> None:

@@ -53,17 +53,28 @@ def _digest(blocks: list[bytes]) -> dict[str, TableDigest]:
     return digester.result()
 
 
+def _checksum(rows: bytes) -> str:
+    hashes = (hashlib.md5(row + b"\n", usedforsecurity=False) for row in rows.split(b"\n")[:-1])
+    return str(sum(int(value.hexdigest()[:16], 16) for value in hashes))
+
+
 DIGESTS = _digest([SCRIPT])
+
+
+def test_order_of_rows_and_columns_is_ignored_but_not_swapped_values() -> None:
+    original = _digest([b"COPY t (a, b) FROM stdin;\n1\t2\n3\t4\n\\.\n"])
+    assert original == _digest([b"COPY t (b, a) FROM stdin;\n4\t3\n\\.\nCOPY t (a, b) FROM stdin;\n1\t2\n\\.\n"])
+    assert original != _digest([b"COPY t (b, a) FROM stdin;\n1\t2\n3\t4\n\\.\n"])
 
 
 def test_each_table_has_the_digest_of_its_lines() -> None:
     """The script has rows that look like statements, names with newlines and quotes, and an empty table."""
     plain = b"1\tone\n2\tCOPY public.fake (a) FROM stdin;\n3\t\\\\.\n"
     odd = b"--\n\\N\nSELECT pg_catalog.setval('fake', 1, true);\n\n"
-    assert DIGESTS["public.plain"] == TableDigest(3, hashlib.sha256(plain).hexdigest())
-    assert DIGESTS["public.empty"] == TableDigest(0, hashlib.sha256().hexdigest())
-    assert DIGESTS['"we ird"."new\nline ""quoted"""'] == TableDigest(4, hashlib.sha256(odd).hexdigest())
-    assert DIGESTS["public.no_columns"] == TableDigest(2, hashlib.sha256(b"\n\n").hexdigest())
+    assert DIGESTS["public.plain"] == TableDigest(3, _checksum(plain))
+    assert DIGESTS["public.empty"] == TableDigest(0, _checksum(b""))
+    assert DIGESTS['"we ird"."new\nline ""quoted"""'] == TableDigest(4, _checksum(odd))
+    assert DIGESTS["public.no_columns"] == TableDigest(2, _checksum(b"\n\n"))
     assert DIGESTS["(large objects)"].lines == 3
     assert DIGESTS["(sequence public.\"it''s a seq\")"] == TableDigest(1, "42 true")
     assert DIGESTS["(sequence public.other)"] == TableDigest(1, "-7 false")
@@ -91,7 +102,7 @@ def test_arbitrary_rows_are_assigned_to_their_table(one: list[bytes], other: lis
     )
     found = _digest([script[begin : begin + size] for begin in range(0, len(script), size)])
     for name, rows in tables.items():
-        assert found[f"public.{name.decode()}"] == TableDigest(rows.count(b"\n"), hashlib.sha256(rows).hexdigest())
+        assert found[f"public.{name.decode()}"] == TableDigest(rows.count(b"\n"), _checksum(rows))
 
 
 @pytest.mark.parametrize("end", [b"", b"1\n", b"1\n\\", b"1\n\\."])

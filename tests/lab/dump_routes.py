@@ -1,0 +1,100 @@
+"""Back up and restore a database between two real servers, in this process, by each route that drkit has."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.sources.dsn_databases import open_dump
+from drkit.postgres.connection import parse_dsn
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.pod_access import PodDatabase
+from drkit.restore.databases import load_and_verify, target_database
+from drkit.restore.databases.load_and_verify import DumpOrigin
+from drkit.restore.databases.target_database import TargetDatabase
+from tests.contract.memory_vault import MemoryVault
+from tests.lab.fake_pod import LocalPod
+from tests.lab.test_pod_restore import FixedDestination, SilentTask
+from tests.unit.builders import source
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.lab.postgres import LabPostgres
+    from drkit.points.descriptor import SourceEntry
+    from drkit.postgres.load_dump import LoadResult
+
+    Access = NetworkDatabase | PodDatabase
+
+ROUTES = ("dsn", "pod", "directory")
+NAME = "billing"
+
+
+@dataclass(frozen=True)
+class CaseServer:
+    """A server with at most one database of a test."""
+
+    postgres: LabPostgres
+    directory: Path
+
+    def sql(self, script: str, database: str = NAME) -> list[Any]:
+        with self.postgres.dsn(database).connect() as connection:
+            cursor = connection.execute(script)
+            return cursor.fetchall() if cursor.description else []
+
+    def databases(self) -> list[str]:
+        return [name for (name,) in self.sql("select datname from pg_database where oid > 16383", "postgres")]
+
+    def clear(self) -> None:
+        for name in self.databases():
+            for (subscription,) in self.sql("select subname from pg_subscription", name):
+                self.sql(f"alter subscription {subscription} set (slot_name = none)", name)
+                self.sql(f"drop subscription {subscription}", name)
+            self.sql(f"drop database {name} with (force)", "postgres")
+
+    def create(self, script: str = "", options: str = "") -> None:
+        self.clear()
+        self.sql(f"create database {NAME} {options}", "postgres")
+        self.sql(script)
+
+    def access(self, route: str = "dsn", user: str = "") -> Access:
+        if route == "pod":
+            return PodDatabase(LocalPod(self.postgres, self.directory / "postgres"), "space", "pod", NAME)
+        login = {"user": user, "password": f"{user}-password"} if user else {}
+        staging = self.directory / "staging" if route == "directory" else None
+        return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), staging, ())
+
+
+@dataclass(frozen=True)
+class CaseBackup:
+    """A dump in a vault."""
+
+    entry: SourceEntry
+    origin: DumpOrigin
+
+    def target(self, access: Access) -> TargetDatabase:
+        return TargetDatabase(FixedDestination(access) if isinstance(access, PodDatabase) else access, self.entry)
+
+    def load(self, access: Access, *, resumed: bool = False, strict: bool = False) -> LoadResult:
+        return load_and_verify.load_dump(self.target(access), self.origin, sessions=2, resumed=resumed, strict=strict)
+
+    def restore(self, access: Access, *, resumed: bool = False) -> LoadResult:
+        """Run the steps up to the publication, and return the result with the warnings of all."""
+        target = self.target(access)
+        target_database.check_database(target, must_be_empty=not resumed)
+        load_and_verify.create_database(target)
+        result = self.load(access, resumed=resumed)
+        result.warnings += load_and_verify.analyze_database(target)
+        result.warnings += load_and_verify.verify_database(target, result.missing)
+        load_and_verify.rename_database(target)
+        return result
+
+
+def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBackup:
+    vault = MemoryVault()
+    vault.create()
+    with open_dump(access, content=content) as running:
+        stored = vault.store("archive", running, file_name="database.dump")
+        details = running.details()
+    entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
+    return CaseBackup(entry, DumpOrigin(vault, None, staging, SilentTask()))

@@ -1,0 +1,362 @@
+"""Databases that are hard to restore. Each script in ``dump_cases`` states what is expected in comments.
+
+CHECK: a query with equal results on both servers. REFUSED and WARNING: a pattern for each reported item.
+REPAIR: fixes the cause on the target; the reported statements must then complete the schema.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.backup.verify.deep_verification import restore_to_scratch
+from drkit.common.config.sections import PostgresqlConfig
+from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.lab import postgres as servers
+from drkit.postgres import programs
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.scratch.start import start_scratch_server
+from drkit.restore.databases import load_and_verify
+from drkit.restore.databases.single_table import TableRequest, restore_table
+from drkit.restore.databases.staging_database import staging_name
+from tests.lab.dump_routes import NAME, ROUTES, CaseBackup, CaseServer, back_up
+from tests.unit.drill.probes.standby import standby
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.backup.verify.deep_verification import ContentReport
+    from tests.lab.site import Site
+
+CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
+INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
+SCHEMA = """
+select concat(conrelid::regclass, conname, pg_get_constraintdef(oid), conislocal, obj_description(oid))
+  from pg_constraint where oid > 16383
+union all select concat(pg_get_indexdef(indexrelid), indisvalid) from pg_index
+ where indexrelid > 16383 and indexrelid::regclass::text !~ '^pg_toast'
+union all select concat(relname, relispopulated, relowner::regrole) from pg_class where relnamespace = 2200
+union all select concat(adrelid::regclass, pg_get_expr(adbin, adrelid)) from pg_attrdef
+union all select nspname from pg_namespace where nspname !~ '^pg_' order by 1"""
+OBSTACLES = ("default_transaction_read_only = on", "array_nulls = off", "transform_null_equals = on")
+both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
+
+
+@contextmanager
+def _server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
+    directory = Path(tempfile.mkdtemp(dir=parent))
+    directory.chmod(0o755)
+    with servers.server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+        server = CaseServer(postgres, directory)
+        server.sql("create role shop login password 'shop-password'", "postgres")
+        yield server
+    shutil.rmtree(directory)
+
+
+@pytest.fixture(scope="module")
+def old(lab_directory: Path) -> Iterator[CaseServer]:
+    with _server(lab_directory, allow_in_place_tablespaces="on", timezone="America/Lima") as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def new(lab_directory: Path) -> Iterator[CaseServer]:
+    with _server(lab_directory, timezone="Pacific/Auckland", temp_file_limit="0") as server:
+        yield server
+
+
+def _directives(script: str, name: str) -> list[str]:
+    return re.findall(rf"^-- {name}: (.*)", script, re.MULTILINE)
+
+
+def _assert_reported(items: list[Any], patterns: list[str]) -> None:
+    assert len(items) == len(patterns), items
+    for item, pattern in zip(sorted(map(str, items)), patterns, strict=True):
+        assert re.search(pattern, item)
+
+
+def _verify_deep(backup: CaseBackup) -> ContentReport:
+    major = programs.client_major(backup.entry.details)
+    with start_scratch_server(major, PostgresqlConfig(), None, PlainReporter()) as scratch:
+        return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)
+
+
+def _create_case(server: CaseServer, case: str) -> str:
+    if any(server.postgres.major > int(major) for major in _directives(CASES[case], "UP-TO-VERSION")):
+        pytest.skip("this version refuses such a database")
+    server.create(CASES[case])
+    return CASES[case]
+
+
+@pytest.mark.parametrize(
+    ("case", "route", "exists"),
+    [
+        (case, route, exists)
+        for case in CASES
+        for route, exists in (("dsn", False), ("dsn", True), ("pod", False), ("pod", True), ("directory", False))
+        if exists or case != "many_large_objects"
+    ],
+)
+def test_restore(old: CaseServer, new: CaseServer, tmp_path: Path, case: str, route: str, exists: bool) -> None:
+    script = _create_case(old, case)
+    new.clear()
+    if exists:
+        new.create(";".join(f"alter database {NAME} set {setting}" for setting in OBSTACLES))
+    result = back_up(old.access(route), tmp_path, content=not exists).restore(new.access(route))
+    _assert_reported(result.refused, _directives(script, "REFUSED"))
+    _assert_reported(result.warnings, _directives(script, "WARNING"))
+    assert new.databases() == [NAME]
+    for server in (old, new):
+        server.sql(f"alter database {NAME} reset all; alter database {NAME} set timezone = 'UTC'", "postgres")
+    for query in _directives(script, "CHECK"):
+        assert new.sql(query) == old.sql(query)
+    for statement in (*_directives(script, "REPAIR"), *(item.statement for item in result.refused)):
+        new.sql(statement)
+    assert new.sql(SCHEMA) == old.sql(SCHEMA)
+
+
+@pytest.mark.parametrize("case", sorted(CASES.keys() - {"many_large_objects"}))
+def test_deep_verification(old: CaseServer, tmp_path: Path, case: str) -> None:
+    script = _create_case(old, case)
+    report = _verify_deep(back_up(old.access(), tmp_path))
+    assert report.problems == ()
+    _assert_reported(list(report.warnings), _directives(script, "REFUSED"))
+
+
+@both_routes
+def test_server_settings_apply_and_tablespaces_fall_back(
+    old: CaseServer, new: CaseServer, tmp_path: Path, route: str
+) -> None:
+    old.sql("create tablespace fast location ''", "postgres")
+    try:
+        old.create("""create table sale tablespace fast as select timestamptz '2026-03-01 02:00+00' as at;
+            create index on sale (at) tablespace fast; create materialized view days as select at::date::text from sale""")
+        backup = back_up(old.access(route), tmp_path)
+    finally:
+        old.clear()
+        old.sql("drop tablespace fast", "postgres")
+    new.clear()
+    result = backup.restore(new.access(route))
+    _assert_reported([*result.refused, *result.warnings], ["tablespace fast is not available"])
+    assert new.sql("table days") == [("2026-02-28",)]
+
+
+def test_owner_restores_into_a_prepared_database(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
+    prepared = "create schema extensions; create extension pgcrypto schema extensions;"
+    secured = "alter table invoice enable row level security, force row level security"
+    old.create(f"{prepared} set role shop; {INVOICES} {secured}", "owner shop")
+    new.create(prepared, "owner shop")
+    result = back_up(old.access(), tmp_path).restore(new.access(user="shop"))
+    assert result.refused == []
+    _assert_reported(result.warnings, ["skipped the comment on EXTENSION pgcrypto: must be owner"])
+    assert new.sql("select relforcerowsecurity from pg_class where relname = 'invoice'") == [(True,)]
+
+
+def test_refused_roles_and_owners_are_named(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
+    old.create("create table item as select 1")
+    new.create(options="owner shop")
+    backup, access = back_up(old.access(), tmp_path), new.access(user="shop")
+    refused: list[Any] = []
+    script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
+    assert load_and_verify.create_roles(backup.target(access).destination, script, None, refused.append) == []
+    assert [item.statement for item in refused] == ["CREATE ROLE clerk;", "ALTER ROLE clerk PASSWORD '…';"]
+    _assert_reported(backup.restore(access).refused, ["owner of TABLE public.item: must be"])
+
+
+@both_routes
+def test_refused_table_does_not_cost_the_others(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
+    old.create(f"""{INVOICES} create domain pg_catalog.only_here as int;
+        create table odd (id serial, value only_here); insert into odd default values""")
+    new.clear()
+    backup = back_up(old.access(route), tmp_path)
+    result = backup.restore(new.access(route))
+    assert result.missing == ["public.odd"]
+    assert {"table public.odd", "rows of public.odd"} <= {item.what for item in result.refused}
+    assert new.sql("select count(*) from invoice") == [(100,)]
+    with pytest.raises(VerificationFailed, match="only_here"):
+        _verify_deep(backup)
+
+
+@pytest.fixture
+def bound_extension(old: CaseServer) -> Iterator[str]:
+    """Install an extension that, like pg_cron, insists on one database name."""
+    directory = Path(old.sql("select setting from pg_config where name = 'SHAREDIR'", "postgres")[0][0]) / "extension"
+    name = f"drkit_test_{old.postgres.port}"
+    control, script = directory / f"{name}.control", directory / f"{name}--1.sql"
+    try:
+        script.write_text(f"""do $$ begin
+            if current_database() <> '{NAME}' then raise 'can only create extension in database {NAME}'; end if; end $$;
+            create table task (id int); select pg_extension_config_dump('task', '');""")
+    except OSError:
+        pytest.skip("PostgreSQL's extension directory is not writable")
+    control.write_text("default_version = '1'\n")
+    yield name
+    control.unlink()
+    script.unlink()
+
+
+@both_routes
+def test_extension_bound_to_the_database_name(
+    old: CaseServer, new: CaseServer, tmp_path: Path, bound_extension: str, route: str
+) -> None:
+    old.create(f"{INVOICES} create extension {bound_extension}; insert into task values (1)")
+    new.clear()
+    backup = back_up(old.access(route), tmp_path)
+    assert backup.restore(new.access(route)).refused == []
+    assert (new.databases(), new.sql("table task")) == ([NAME], [(1,)])
+    report = _verify_deep(backup)
+    assert report.problems == ()
+    assert "a scratch server cannot test extension" in report.warnings[0]
+
+
+def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    majors, find = programs.installed_server_versions(), programs.find_client
+    if len(majors) < 2:
+        pytest.skip("needs two versions of PostgreSQL")
+    monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, majors[-1], extra))
+    with _server(lab_directory, majors[0]) as server:
+        server.create(INVOICES + "create index on invoice (id)")
+        backup = back_up(server.access(), tmp_path)
+        assert f"needs pg_restore {majors[-1]}" in backup.entry.details["warnings"][0]
+        for prepare in (server.clear, server.create):
+            prepare()
+            assert backup.restore(server.access()).refused == []
+        request = TableRequest(table="invoice", new_name="copy")
+        assert restore_table(backup.target(server.access()), backup.origin, request)[1] == 100
+    assert _verify_deep(backup).problems == ()
+
+
+def test_unlogged_table_on_a_standby(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
+    old.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
+    old.sql("create database drkit_drill", "postgres")
+    with standby(old.postgres, old.directory / "standby") as dsn:
+        backup = back_up(NetworkDatabase(dsn.with_database(NAME), None, ()), tmp_path)
+    _assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
+    new.clear()
+    assert backup.restore(new.access()).refused == []
+    assert new.sql("table basket") == []
+    assert _verify_deep(backup).problems == ()
+
+
+@both_routes
+@pytest.mark.parametrize("exists", [False, True])
+def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
+    old: CaseServer, new: CaseServer, tmp_path: Path, route: str, exists: bool
+) -> None:
+    """PostgreSQL does not drop a database that has a subscription."""
+    subscription = "create subscription feed connection 'host=/none' publication stock with (connect = false);"
+    old.create(f"{subscription} create schema extra; select lo_create(0); {CASES['foreign_key_violation']}")
+    new.create()
+    empty = new.sql(SCHEMA)
+    if not exists:
+        new.clear()
+    backup, access = back_up(old.access(route), tmp_path), new.access(route)
+    with pytest.raises(RestoreFailed, match="refused foreign key"):
+        backup.load(access, strict=True)
+    assert new.sql(SCHEMA) == empty if exists else new.databases() == []
+    first = backup.load(access)
+    assert backup.restore(access, resumed=True).refused == first.refused != []
+    assert new.sql("select count(*) from pg_subscription") == [(1,)]
+
+
+def test_client_in_the_staging_database_is_not_called_a_restore(
+    old: CaseServer, new: CaseServer, tmp_path: Path
+) -> None:
+    old.create()
+    new.clear()
+    target = back_up(old.access(), tmp_path).target(new.access())
+    load_and_verify.create_database(target)
+    client = replace(new.postgres.dsn(staging_name(NAME)), application="pgAdmin")
+    with client.connect(), pytest.raises(TargetNotEmpty, match="the staging database is in use") as refused:
+        load_and_verify.create_database(target)
+    assert "pgAdmin" in refused.value.hint
+
+
+@both_routes
+def test_server_failure_is_not_a_refused_object(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
+    old.create(f"""create function crash() returns bool language sql
+            as $$ select current_database() = '{NAME}' or pg_terminate_backend(pg_backend_pid()) $$;
+        create materialized view crashing as select crash(), pg_sleep(0.01)::text""")
+    new.clear()
+    with pytest.raises(RestoreFailed, match="terminating connection"):
+        back_up(old.access(route), tmp_path).restore(new.access(route))
+    assert new.databases() == []
+
+
+@pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
+def test_changed_partitions_are_detected(old: CaseServer, tmp_path: Path, change: str) -> None:
+    _create_case(old, "unusual_storage")
+    target = back_up(old.access(), tmp_path).target(old.access())
+    old.sql(change)
+    with pytest.raises(VerificationFailed, match=r"table public\.paint has"):
+        load_and_verify.verify_database(target)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_dump_without_a_table_of_the_catalog_fails(
+    old: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    old.create(INVOICES)
+    access = old.access(route)
+    dump = access.dump
+    monkeypatch.setattr(
+        type(access), "dump", lambda _, major, words: dump(major, [*words, "--exclude-table-data=inv*"])
+    )
+    with pytest.raises(SourceFailed, match=r"tables are missing: public\.invoice"):
+        back_up(access, tmp_path)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_single_table(old: CaseServer, tmp_path: Path, route: str) -> None:
+    old.create(f"""{CASES["inherited_column_order"]} {CASES["hash_partition_by_enum"]} select lo_create(0);
+        create table "Odd, (one" ("A b" numeric(5, 2)[] not null default '{{1,2}}', n text collate "C" check (n <> ','),
+            twice text generated always as (n || ')' || n) stored);
+        insert into "Odd, (one" (n) values ('ß'); alter table login owner to shop;
+        create type pair as (a int, b text); create table typed of pair (a not null); insert into typed values (1, 'x');
+        alter default privileges grant select on tables to public""")
+    backup = back_up(old.access(route), tmp_path)
+    target = backup.target(old.access(route))
+
+    def restore(table: str, where: str = "", **changes: Any) -> int:
+        database = replace(target, source=replace(target.source, **changes))
+        return restore_table(database, backup.origin, TableRequest(table=table, new_name="back", where=where))[1]
+
+    for table in ('"Odd, (one"', "public.login", "account", "account_a", "typed"):
+        restore(table)
+        query = "select to_jsonb(t) from {} t order by 1"
+        assert old.sql(query.format("back")) == old.sql(query.format(table))
+        old.sql("drop table back")
+    with pytest.raises(RestoreFailed, match='column "nothing" does not exist'):
+        restore("login", "nothing = 1")
+    with pytest.raises(VerificationFailed, match="checksum"):
+        restore("login", sha256="00" * 32)
+    with pytest.raises(PreflightFailed, match=r"no table public\.lost"):
+        restore("lost")
+    old.sql("delete from login where id <= 7")
+    assert restore("login", "id not in (select id from login)") == 7
+    owner = "select relowner::regrole::text, has_table_privilege('public', oid, 'select') from pg_class"
+    assert old.sql(f"{owner} where relname = 'back'") == [("shop", False)]
+    with pytest.raises(TargetNotEmpty, match=r"already has public\.back"):
+        restore("login")
+
+
+def test_commands(site: Site, database: Callable[..., str], absent: Callable[..., str]) -> None:
+    refused_table = "create domain pg_catalog.only_here as int; create table odd as select 1::only_here;"
+    site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent()})
+    site.run("backup")
+    assert "PostgreSQL refused" in site.run("restore", "--to", "spare", "--strict", expect=1).err
+    partial = site.run("restore", "--to", "spare", "--resume", "--accept-incomplete", expect=3)
+    assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
+    assert "rows of public.odd" in partial.out
+    table = ("restore", "--only", "database/shop", "--table", "public.invoice")
+    site.run(*table, expect=2)
+    assert site.run(*table, "--as", "back", "--where", "customer = 7", "--json").json()["rows"] == 10
+    assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
