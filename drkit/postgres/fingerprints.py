@@ -122,12 +122,13 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
     expected = details["proof"]
     content = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
-    session.execute("begin")
-    session.execute(set_statement(details["session"], local=True))
-    for (name,) in session.execute(_FORCED_ROW_SECURITY).fetchall():  # reverted by the rollback
-        session.execute(f"alter table {name} no force row level security")
+    session.execute(set_statement(details["session"], local=False))
+    secured = session.execute(_FORCED_ROW_SECURITY).fetchall()
+    if secured:  # a transaction keeps all its locks, so it is avoided otherwise
+        session.execute("begin;" + ";".join(f"alter table {name} no force row level security" for (name,) in secured))
     actual = {**take_fingerprint(session, content=content, encoding=details["encoding"]), **read_sequences(session)}
-    session.execute("rollback")
+    if secured:
+        session.execute("rollback")
     tables = dict(expected["tables"])
     for name in tables.keys() & missing:
         tables[name] = {**tables[name], "rows": 0, **({"checksum": f"{_CHECKSUM_PREFIX}0"} if content else {})}
@@ -141,7 +142,7 @@ def compare_restored_views(session: SqlSession, details: Mapping[str, Any]) -> l
     views = details.get("proof", {}).get("materialized_views")
     if not views:
         return []
-    session.execute(set_statement({"lc_monetary": details["session"]["lc_monetary"]}, local=False))
+    prepare_session(session)
     return compare_views(session, views)
 
 

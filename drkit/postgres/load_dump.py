@@ -31,6 +31,11 @@ _EVALUATING_TABLE = re.compile(rb"GENERATED ALWAYS AS \(|\nPARTITION BY ")
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
+_COLLATIONS = """select quote_ident(collname) from pg_collation
+ where collnamespace = 'pg_catalog'::regnamespace
+   and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
+_COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
+_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
 
 
@@ -78,6 +83,7 @@ class DumpLoad:
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
+        self._collations = {name for (name,) in session.execute(_COLLATIONS)}
         missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
         self.result = LoadResult(
             warnings=[f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
@@ -111,8 +117,12 @@ class DumpLoad:
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
         self._report(self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)]))
 
-    def drop_objects(self) -> None:
-        """Drop the dump's objects. Extensions stay, because an administrator may have prepared them."""
+    def drop_objects(self, *, since: int) -> None:
+        """Drop the dump's objects. Extensions stay, because an administrator may have prepared them.
+
+        Args:
+            since: a transaction id from before the load. Older rows in the tables of extensions stay too.
+        """
         for entry in reversed(self._toc.entries):
             statement = self._toc.text(entry.drop).strip()
             if statement.startswith("DROP ") and entry.kind not in ("DATABASE", "EXTENSION"):
@@ -123,7 +133,8 @@ class DumpLoad:
                     try_statement(self._session, statement.removesuffix(";") + " cascade")
         tables = "select t::regclass::text, c from pg_extension, unnest(extconfig, extcondition) as config (t, c)"
         for table, condition in self._session.execute(tables).fetchall():
-            try_statement(self._session, f"delete from {table} {condition}")  # noqa: S608 - from the catalog
+            loaded = f"ctid in (select ctid from {table} {condition}) and age(xmin) < age('{since}'::xid)"  # noqa: S608 - from the catalog
+            try_statement(self._session, f"delete from {table} where {loaded}")  # noqa: S608 - as above
         unlink = "select lo_unlink(oid) from (select oid from pg_largeobject_metadata limit 500) as batch"
         while self._session.execute(unlink).fetchall():
             pass
@@ -132,9 +143,11 @@ class DumpLoad:
         return [entry for entry in self._toc.entries if entry.section == section and entry.kind not in _PRIVILEGES]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
-        """Fit an entry to the target's tablespaces, and give its expressions the source's settings."""
+        """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings."""
         if self._toc.text(entry.tablespace) not in self._tablespaces:
             entry = replace(entry, tablespace=b"")
+        if entry.kind in _COLLATED:
+            entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
         if entry.kind == TABLE_DATA:
             return replace(entry, copy=self._toc.encode(self._settings(entry)) + entry.copy)
         if entry.kind in _EVALUATING or (entry.kind == "TABLE" and _EVALUATING_TABLE.search(entry.definition)):
@@ -143,10 +156,21 @@ class DumpLoad:
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
         return entry
 
+    def _available_collation(self, match: re.Match[bytes]) -> bytes:
+        name = self._toc.text(match[1])
+        if not name or name in self._collations:
+            return match[0]
+        warning = f"collation {name} is not available; the database's default is used, which may sort differently"
+        if warning not in self.result.warnings:
+            self.result.warnings.append(warning)
+        return b' COLLATE pg_catalog."default"'
+
     def _settings(self, entry: TocEntry) -> str:
         owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
         settings = owner_settings(self._details["settings"], owner=owner, schema=schema)
-        if entry.kind != "MATERIALIZED VIEW DATA":  # amounts are read as pg_dump wrote them
+        if entry.kind == "MATERIALIZED VIEW DATA":
+            settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
+        else:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details["session"]["lc_monetary"]
         return set_statement(settings, local=True)
 

@@ -35,7 +35,7 @@ SESSION_OPTIONS = (
     " -c default_transaction_read_only=off -c exit_on_error=off"
 )
 
-_ENTRY_ID = re.compile(r"drkit entry (\d+)")
+_ENTRY_ID = re.compile(r"drkit entry (\d+)\.")
 _MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
 _SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
 _COMPLETED = "errors ignored on restore"
@@ -209,7 +209,7 @@ def _drain(blocks: Iterable[bytes]) -> None:
 
 
 def _mark(entry: TocEntry) -> TocEntry:
-    marker = b"drkit entry %d" % entry.id
+    marker = b"drkit entry %d." % entry.id * 2  # the output of another worker may interrupt one of them
     if entry.kind == TABLE_DATA:
         return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
     # pg_restore parses the definitions of large objects.

@@ -138,7 +138,8 @@ def test_server_settings_apply_and_tablespaces_fall_back(
     old.sql("create tablespace fast location ''", "postgres")
     try:
         old.create("""create table sale tablespace fast as select timestamptz '2026-03-01 02:00+00' as at;
-            create index on sale (at) tablespace fast; create materialized view days as select at::date::text from sale""")
+            create index on sale (at) tablespace fast;
+            create materialized view days as select at::date::text from sale""")
         backup = back_up(old.access(route), tmp_path)
     finally:
         old.clear()
@@ -308,7 +309,7 @@ def test_dump_without_a_table_of_the_catalog_fails(
     access = old.access(route)
     dump = access.dump
     monkeypatch.setattr(
-        type(access), "dump", lambda _, major, words: dump(major, [*words, "--exclude-table-data=inv*"])
+        type(access), "dump", lambda _, major, words: dump(major, [*words, "--exclude-table-data=public.invoice"])
     )
     with pytest.raises(SourceFailed, match=r"tables are missing: public\.invoice"):
         back_up(access, tmp_path)

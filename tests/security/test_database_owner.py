@@ -179,7 +179,7 @@ SWAPS = {
     "table": "alter table item rename to old; create view item as select trap() as id",
     "sequence": "alter sequence shop.counter rename to old;" + DECOY.format(name="shop.counter"),
     "dropped sequence": "drop sequence shop.counter;" + DECOY.format(name="shop.counter"),
-    "sequence by view": "drop sequence shop.counter; create view shop.counter as select trap() last_value, true is_called",
+    "view": "drop sequence shop.counter; create view shop.counter as select trap() last_value, true is_called",
     "schema": "alter schema shop rename to old; create schema shop;" + DECOY.format(name="shop.counter"),
 }
 
@@ -235,7 +235,8 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
     name = attacker.own("""create materialized view stored as select 1 as id;
         create function climb() returns int immutable language plpgsql as $$ begin
             begin perform set_config('role', 'none', false); exception when others then null; end;
-            begin perform set_config('session_authorization', session_user, false); exception when others then null; end;
+            begin perform set_config('session_authorization', session_user, false);
+            exception when others then null; end;
             if current_user <> 'mallory' then perform public.trap(); end if;
             return 0;
         end $$""")

@@ -5,7 +5,6 @@ Every step is idempotent. After a failover it is retried on the new primary a li
 
 from __future__ import annotations
 
-import re
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -31,8 +30,8 @@ from drkit.restore.databases.failover_retry import retry_on_failover, wait_for_r
 from drkit.restore.databases.staging_database import (
     database_exists,
     drop_staging,
+    find_marker,
     in_use_hint,
-    is_marked_unverified,
     mark_unverified,
     mark_verified,
     remove_marker,
@@ -344,10 +343,10 @@ class _DatabaseLoad:
 
     def _fill_staging(self) -> LoadResult:
         staging = staging_server(self.server)
-        names = re.compile(rf"(?<!\w)({re.escape(self.server.database)}|{staging.database}|database)(?!\w)")
+        names = (self.server.database, staging.database, "database")
         with _lock_database(staging) as session, self._open(staging, session) as load:
             load.create_tables()
-            if any(names.search(item.reason) for item in load.result.refused_extensions):
+            if any(name in item.reason for item in load.result.refused_extensions for name in names):
                 raise _NeedsFinalName
             self._fill(load)
             return load.result
@@ -355,7 +354,7 @@ class _DatabaseLoad:
     def in_place(self) -> LoadResult:
         """Load an existing database: in one transaction if possible, so that an interruption leaves it empty."""
         with _lock_database(self.server) as session:
-            is_partial = self.resumed and is_marked_unverified(session)
+            is_partial = self.resumed and find_marker(session)
             if not is_partial:
                 has_objects = self.resumed and system_catalog.list_user_objects(session)
                 if has_objects and not _differences(session, self.database, ()):
@@ -363,7 +362,7 @@ class _DatabaseLoad:
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
                 if is_partial:
-                    load.drop_objects()
+                    load.drop_objects(since=find_marker(session))
                 if is_partial or not load.try_in_transaction():
                     self._load_marked(session, load)
                 return load.result
@@ -376,7 +375,7 @@ class _DatabaseLoad:
         except BaseException:
             with suppress(Exception):  # otherwise the marker stays, for --resume
                 terminate_stale_sessions(session, self.server)
-                load.drop_objects()
+                load.drop_objects(since=find_marker(session))
                 if len(system_catalog.list_user_objects(session)) == 1:
                     remove_marker(session)
             raise

@@ -82,7 +82,7 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
                 if entry.kind == TABLE_DATA and toc.name(entry) in row_counts
             ]
             columns = ", ".join(f"{name} {definition}" for name, definition in _columns(toc, table).items())
-            rows = f"select * from {_ROWS} as {quote_identifier(old[1])} where ({request.where or 'true'}\n)"
+            rows = f"select * from {_ROWS} as {quote_identifier(old[1])} where ({request.where or 'true'}\n)"  # noqa: S608 - the user's own
             before = f"{set_statement(settings, local=True)} create table {_ROWS} ({columns});"
             before += f"create table {_quote(new)} as {rows} with no data;"
             after = f"{_require_count(sum(row_counts.values()))} insert into {_quote(new)} {rows};"

@@ -111,19 +111,22 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
 def mark_unverified(session: SqlSession) -> None:
     """Mark an existing database as holding a load that is not verified yet, and that a resumed restore may drop."""
     # The user may have the privilege for only one of the two.
-    if try_statement(session, f"create schema if not exists {_MARKER}") and not is_marked_unverified(session):
+    if try_statement(session, f"create schema if not exists {_MARKER}") and not find_marker(session):
         session.execute(f"create type public.{_MARKER} as enum ()")
 
 
-def is_marked_unverified(session: SqlSession) -> bool:
-    """Return whether the database has the marker of ``mark_unverified``."""
-    query = f"select 1 from pg_namespace where nspname = '{_MARKER}' union select 1 from pg_type where typname = "  # noqa: S608 - a constant
-    return session.execute(query + quote_literal(_MARKER)).fetchone() is not None
+def find_marker(session: SqlSession) -> int:
+    """Return the id of the transaction that ran ``mark_unverified`` in the database, or 0 without a marker."""
+    row = session.execute(
+        f"select xmin::text from pg_namespace where nspname = '{_MARKER}'"  # noqa: S608 - a constant
+        f" union select xmin::text from pg_type where typname = '{_MARKER}'"
+    ).fetchone()
+    return int(row[0]) if row else 0
 
 
 def remove_marker(session: SqlSession) -> None:
     """Remove the marker of ``mark_unverified``, if the database has it."""
-    if is_marked_unverified(session):
+    if find_marker(session):
         session.execute(f"drop schema if exists {_MARKER}")
         session.execute(f"drop type if exists public.{_MARKER}")
 

@@ -29,8 +29,6 @@ from drkit.restore.databases.target_database import database_session, maintenanc
 from drkit.restore.nodes import install_k3s
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from drkit.cluster.k3s import K3sSettings
     from drkit.cluster.nodes.file_archive import NodeFile
     from drkit.cluster.nodes.node import Node
