@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import gettempdir
 from typing import TYPE_CHECKING
@@ -54,12 +53,10 @@ def run_table_restore(
     if len(chosen) != 1:
         raise UsageError(f"--only {request.only[0]} selects {len(chosen)} databases", "name one: --only database/NAME")
     config, copies, name = planner.config, planner.load_details(chosen), chosen[0].source.name
-    with ExitStack() as stack:
-        progress = stack.enter_context(reporter())
+    with reporter() as progress, progress.task(f"restoring {table.table}") as task:
         for warning in (*selected.warnings, *planner.fallbacks):
             progress.warn(warning)
-        destination = _find_destination(config, copies[name], to, stack)
-        task = stack.enter_context(progress.task(f"restoring {table.table}"))
+        destination = _find_destination(config, copies[name], to)
 
         def restore() -> tuple[str, int]:
             origin = DumpOrigin(planner.vaults[copies[name].vault], None, config.staging or Path(gettempdir()), task)
@@ -75,10 +72,9 @@ def run_table_restore(
         print(printable(f"restored {rows} rows from {point} as {created} in {destination.display_name}"))
 
 
-def _find_destination(config: Config, source: SourceEntry, to: str, stack: ExitStack) -> RestoreDestination:
+def _find_destination(config: Config, source: SourceEntry, to: str) -> RestoreDestination:
     if not to and "instance" in source.details and (api := connect_cluster(config.cluster)):
         _, namespace, cluster, database = source.name.split("/", 3)
-        stack.enter_context(closing(api))
         return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION)
     entries = get_target(config, to).databases if to else config.databases
     by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}

@@ -75,16 +75,17 @@ def compare_views(session: SqlSession, expected: Mapping[str, str | None]) -> li
     """Return a warning for each restored view that is not known to hold its original rows."""
     warnings = []
     for name, recorded in expected.items():
+        if recorded is None:
+            warnings.append(f"materialized view {name} was refreshed but not compared: the backup could not read it")
+            continue
         try:
-            ((actual,),) = session.execute(_DIGEST.format(name=name)) if recorded else [(None,)]
+            ((actual,),) = session.execute(_DIGEST.format(name=name))
         except StatementFailed as error:
             if not error.sqlstate:
                 raise
             warnings.append(f"materialized view {name} cannot be compared: {error.reason}")
             continue
-        if recorded is None:
-            warnings.append(f"materialized view {name} was refreshed but not compared: the backup could not read it")
-        elif actual != recorded:
+        if actual != recorded:
             warnings.append(
                 f"materialized view {name} was refreshed and has other contents ({actual.partition(',')[0]}, had"
                 f" {recorded.partition(',')[0]}): it was stale, or depends on the time or on a session's settings"

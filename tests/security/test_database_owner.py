@@ -172,7 +172,7 @@ def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> N
     assert attacker.sprung() == []
 
 
-DECOY = """create table {name} (last_value int8, is_called bool); insert into {name} values (1, true);
+DECOY = """create table {name} (last_value int8, is_called bool);
     create index on {name} ((last_value + public.trap()));"""
 SHOP = "create schema shop; create sequence shop.counter;"
 SWAPS = {
@@ -203,7 +203,8 @@ def test_swap_springs_the_trap_without_locks(
         pytest.skip("pg_dump 18 reads sequences by OID")
     name = attacker.own(SHOP)
     monkeypatch.setattr(name_locks, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
-    _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
+    with pytest.raises(SourceFailed, match="returned 0 rows"):  # too late: the query has been planned
+        _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
     assert attacker.sprung()
 
 

@@ -77,6 +77,8 @@ def test_error_from_a_healthy_server_is_not_retried() -> None:
 def test_statement_failure_is_transient_only_if_the_session_was_lost(lost: bool) -> None:
 
     class Session:
+        def execute(self, _: str) -> None: ...
+
         def close(self) -> None: ...
 
     class FakeServer(FakeDestination):
