@@ -20,7 +20,7 @@ def main() -> None:
     details = json.loads(Path(sys.argv[3]).read_text(encoding="utf-8"))
     with (
         Path(sys.argv[2]).open("rb") as archive,
-        gather(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))) as objects,
+        gather(read_export.read_raw_objects(archive.read, details)) as objects,
     ):
         print(apply(api, objects).applied)
 

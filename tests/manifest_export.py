@@ -34,10 +34,13 @@ class Exported:
 
     @property
     def restorable(self) -> list[tuple[Resource, Object]]:
-        """The objects that a restore applies."""
-        return list(
-            read_export.restorable_objects(read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details))
-        )
+        """The input of a restore: every raw object with its kind."""
+        return list(read_export.read_raw_objects(io.BytesIO(self.archive).read, self.details))
+
+    @property
+    def manifests(self) -> list[tuple[Resource, Object]]:
+        """The objects as the YAML files have them."""
+        return list(read_export.restorable_objects(self.restorable))
 
 
 def export(api: KubeApi) -> Exported:

@@ -37,7 +37,7 @@ _OPTIONAL_SUMMARY_FIELDS = frozenset({"sha256", "file", "started", "ended", "err
 
 OK = "ok"
 PARTIAL = "partial"
-"""Stored, but without the items that ``error`` names. Restored only if the user accepts that."""
+"""Stored, but without the items that ``error`` names. See ``Point.restorable_sources``."""
 FAILED = "failed"
 
 CHECKSUMS = "checksums"

@@ -116,6 +116,11 @@ class Point:
         """The sources that have a complete or partial archive, each once."""
         return tuple(source for source in self.sources if source.stored and self._is_available(source))
 
+    @property
+    def restorable_sources(self) -> tuple[SourceEntry, ...]:
+        """The complete sources, and a partial manifest export, which a restore completes from older ones."""
+        return tuple(source for source in self.stored_sources if source.ok or source.kind == "manifests")
+
     def copies_in(self, vault: str) -> tuple[SourceEntry, ...]:
         """Return the entries of the archives that exist in one vault."""
         return tuple(source for source in self.copies if source.vault == vault)

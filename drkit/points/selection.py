@@ -68,7 +68,7 @@ def select_newest(
     only: Sequence[str] = (),
     expected: ExpectedSources | None = None,
 ) -> RecoverySet:
-    """Select the newest complete archive of each source at or before ``at``.
+    """Select the newest restorable archive of each source at or before ``at``.
 
     Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
     ``only`` selects it by name.
@@ -84,7 +84,7 @@ def select_newest(
     eligible = [point for point in points if at is None or point.created <= at]
     newest: dict[str, SelectedSource] = {}
     for point in eligible:
-        for source in point.complete_sources:
+        for source in point.restorable_sources:
             # The exact time that drkit points lists for a point selects that point.
             if at is None or at == point.created or _captured_at(source, point) <= at:
                 newest.setdefault(source.name, SelectedSource(source, point))
@@ -138,7 +138,7 @@ def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]
     """
     point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
     same_point = (
-        {} if point is None else {source.name: SelectedSource(source, point) for source in point.complete_sources}
+        {} if point is None else {source.name: SelectedSource(source, point) for source in point.restorable_sources}
     )
     choices = (
         same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice
@@ -222,7 +222,7 @@ def _apply_selectors(
 
 def _describe_incomplete(point: Point) -> str:
     failed = [
-        f"{source.name} is partial" if source.stored else f"{source.name} failed"
+        f"{source.name} is partial ({source.error})" if source.stored else f"{source.name} failed"
         for source in point.sources
         if not source.ok
     ]

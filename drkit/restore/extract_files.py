@@ -15,7 +15,7 @@ from drkit.cluster.manifests import read_export
 from drkit.common import state, tar
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType
-from drkit.points import archive_names
+from drkit.points import archive_names, partial_manifests
 from drkit.points.archive_reader import open_checked, stream_archive
 from drkit.points.point import SourceCopies
 
@@ -57,6 +57,9 @@ def extract_sources(
     def write(name: str) -> None:
         source = copies[name]
         with reporter.task(name) as task:
+            if source.kind == "manifests":
+                _extract_manifests(vaults, source, paths[name], warn or reporter.warn)
+                return
             _DIRECTORY_EXTRACTORS.get(source.kind, _extract_file)(vaults[source.vault], source, paths[name], task)
 
     # Without the lock, a concurrent run would delete this run's partial files as leftovers.
@@ -81,7 +84,7 @@ def extract_sources(
 def output_name(source: SourceEntry) -> str:
     """Return the name of the file or directory to which a source is extracted."""
     name = archive_names.slug(source.name)
-    return name if source.kind in _DIRECTORY_EXTRACTORS else f"{name}-{source.file}"
+    return name if source.kind in {"manifests", *_DIRECTORY_EXTRACTORS} else f"{name}-{source.file}"
 
 
 def _extract_file(vault: Vault, source: SourceEntry, path: Path, task: Task) -> None:
@@ -97,9 +100,12 @@ def _extract_file(vault: Vault, source: SourceEntry, path: Path, task: Task) -> 
         partial.unlink(missing_ok=True)
 
 
-def _extract_manifests(vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
-    with open_checked(vault, source) as reader:
-        read_export.extract_export(reader.read, source.details, path)
+def _extract_manifests(
+    vaults: Mapping[str, Vault], source: SourceEntry, path: Path, warn: Callable[[str], None]
+) -> None:
+    earlier = partial_manifests.earlier_files(vaults, source, warn)
+    with open_checked(vaults[source.vault], source) as reader:
+        read_export.extract_export(reader.read, source.details, path, earlier)
 
 
 def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
@@ -121,7 +127,6 @@ def _remove_tree(directory: Path) -> None:
 
 
 _DIRECTORY_EXTRACTORS: dict[str, Callable[[Vault, SourceEntry, Path, Task], None]] = {
-    "manifests": _extract_manifests,
     "server-files": _extract_server_files,
 }
 

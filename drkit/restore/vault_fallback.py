@@ -73,6 +73,7 @@ class VaultFallback:
     def _run(self, action: StepAction, call: StepCall) -> Mapping[str, Any] | None:
         def attempt() -> Mapping[str, Any] | None:
             self._record(call)
+            call.unrestored.clear()
             try:
                 return action.run(call)
             finally:

@@ -31,7 +31,7 @@ def main() -> None:
     details = json.loads((directory / "details.json").read_text())
     with (
         (directory / "archive").open("rb") as archive,
-        gather(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))) as objects,
+        gather(read_export.read_raw_objects(archive.read, details)) as objects,
     ):
         apply(api, objects, progress=_print_progress)
 

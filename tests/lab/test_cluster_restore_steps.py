@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import io
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import resources
 from threading import Timer
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ from drkit.cluster.nodes.connect import LocalNode
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
-from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
@@ -143,12 +143,16 @@ class ActionRunner:
 
     actions: dict[str, StepAction]
     journal: FakeJournal
+    results: dict[str, dict[str, Any]] = field(default_factory=dict)
+    unrestored: list[tuple[str, str, str]] = field(default_factory=list)
 
     def run(self, action: str) -> dict[str, Any]:
         with PlainReporter().task(action) as task:
             step = Step(action, action, "", details=PendingDataDetails())
-            call = StepCall(step, cast("Any", self.journal), is_retry=False, results={}, task=task)
-            return dict(self.actions[action].run(call) or {})
+            call = StepCall(step, cast("Any", self.journal), is_retry=False, results=self.results, task=task)
+            self.results[action] = dict(self.actions[action].run(call) or {})
+            self.unrestored = call.unrestored
+            return self.results[action]
 
 
 @dataclass(frozen=True)
@@ -211,19 +215,21 @@ def test_database_clients_stay_suspended_until_released(sealed: Exported, new: P
         assert runner.journal.texts("warning") == []
 
 
-def test_missing_object_fails_and_changed_object_warns(
+def test_missing_object_is_named_and_changed_object_warns(
     sealed: Exported, new: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
     with action_runner(sealed, new) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
-        with pytest.raises(VerificationFailed, match=r"postgresql\.cnpg\.io/poolers shop/db-pooler"):
-            runner.run("objects")
+        runner.run("objects")
+        assert [what for what, _, _ in runner.unrestored] == ["Pooler shop/db-pooler"]
         new.make([obj for obj in objects() if obj["kind"] == "Pooler"])
         new.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
         runner.run("objects")
-        assert runner.journal.texts("warning") == ["objects differ from the backup: apps/deployments shop/static"]
+        assert runner.journal.texts("warning") == [
+            "apps/deployments shop/static differs from the backup: spec.replicas changed"
+        ]
 
 
 def operator() -> list[Object]:

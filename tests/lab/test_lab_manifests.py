@@ -16,7 +16,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
 from drkit.cluster.manifests import apply_order, list_objects
 from drkit.cluster.manifests.dry_run import dry_run_objects
-from drkit.cluster.manifests.restorable import SKIPPED_KINDS
+from drkit.cluster.manifests.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.common.errors import KubeRefused
 from drkit.restore.objects.apply import apply
 from drkit.restore.objects.object_selection import gather
@@ -115,7 +115,7 @@ def _restore(api: HttpApi, exported: Exported, files: dict[str, bytes]) -> None:
     """Apply the objects in ``files`` as a restore does."""
     selected = [
         (kind, obj)
-        for kind, obj in exported.restorable
+        for kind, obj in exported.manifests
         if list_objects.manifest_path(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
     ]
     with gather(selected) as objects:
@@ -211,12 +211,12 @@ def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpAp
         assert exported.details["lacking"] == {}
         created = [
             obj
-            for kind, obj in exported.restorable
+            for kind, obj in exported.manifests
             if _in_sandbox(place, obj) and kind.plural in {"clusterroles", "configmaps"}
         ]
         assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
         assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
-        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.restorable if _in_sandbox(place, obj)])
+        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.manifests if _in_sandbox(place, obj)])
         assert (dry_run.refused, dry_run.skipped) == ((), ())
     finally:
         place.clear([*odd, namespace])
@@ -228,7 +228,7 @@ def _in_sandbox(place: Sandbox, obj: Object) -> bool:
 
 
 def test_cluster_accepts_its_own_export_in_a_dry_run(api: HttpApi) -> None:
-    dry_run = dry_run_objects(api, export(api).restorable)
+    dry_run = dry_run_objects(api, export(api).manifests)
     assert dry_run.refused == ()
     assert dry_run.skipped == ()
     assert dry_run.accepted > 100
@@ -240,13 +240,15 @@ _SAMPLE = frozenset({"docfast", "postgres"})
 def _copy_workload(exported: Exported, place: Sandbox) -> list[tuple[Resource, Object]]:
     """Return scaled-down copies of the sample workload's objects in the test's namespace."""
     copies: list[tuple[Resource, Object]] = []
-    for kind, obj in exported.restorable:
+    for kind, obj in exported.manifests:
         metadata = obj["metadata"]
         if metadata.get("namespace") not in _SAMPLE or metadata["name"] in {"default", "main-db-replication"}:
             continue
         copy = {**obj, "metadata": {**metadata, "namespace": place.namespace}}
         if kind.plural in {"clusters", "poolers"}:
             copy["spec"] = {**obj["spec"], "instances": 1}
+        if kind.plural == "services":
+            copy = without_cluster_ip(copy)
         if kind.plural == "ingresses":
             rules = [{**rule, "host": f"{place.prefix}.test"} for rule in obj["spec"]["rules"]]
             copy["spec"] = {**{key: value for key, value in obj["spec"].items() if key != "tls"}, "rules": rules}

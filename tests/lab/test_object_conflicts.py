@@ -172,7 +172,7 @@ def test_cluster_managed_objects_are_reported_and_left_unchanged(new: Plane) -> 
 
 
 def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> None:
-    """All other objects are applied, except webhooks, which wait until nothing fails."""
+    """All other objects are applied, webhooks included."""
     webhook = {
         "name": "a.example.com",
         "sideEffects": "None",
@@ -198,18 +198,17 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> No
     with pytest.raises(RestoreFailed) as caught:
         restore_objects(new, *good, *bad)
     message = caught.value.message
-    assert message.startswith("6 of 8 objects")
+    assert message.startswith("5 of 8 objects")
     for fragments in [
         ("ConfigMap shop/Bad_Name", "metadata.name"),
         ("ConfigMap shop/large", "Too long"),
-        ("Deployment shop/odd", ".spec.nonsense: field not declared"),
+        ("Deployment shop/odd", "spec.selector: Required value"),
         ("Thing shop/thing", "does not know things of example.com/v1"),
         ("ConfigMap nowhere/a", "namespace nowhere not found"),
-        ("ValidatingWebhookConfiguration hooks", "all other objects"),
     ]:
         assert any(all(word in line for word in fragments) for line in message.splitlines()), (fragments, message)
     result = restore_objects(new, *good)
-    assert (result.applied, result.equal) == (1, 2)
+    assert (result.applied, result.equal) == (0, 3)
 
 
 CONFIG_MAPS = resource("v1", "configmaps", "ConfigMap")

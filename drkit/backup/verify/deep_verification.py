@@ -91,7 +91,7 @@ def _check_manifests(vault: Vault, source: SourceEntry, api: KubeApi | None) -> 
     ]
     notes = [f"{source.name}: {result.accepted} objects are accepted by {api.server}"]
     if result.skipped:
-        notes.append(f"{source.name}: {len(result.skipped)} objects skipped: their namespace or kind does not exist")
+        notes.append(f"{source.name}: {len(result.skipped)} objects skipped: a dry run cannot test them")
     return ContentReport(tuple(first_lines(refused, _MAX_SHOWN)), tuple(notes))
 
 

@@ -27,8 +27,10 @@ _TRANSIENT_DENIAL: Final = re.compile(
     # A terminating namespace, or a quota status or default service account that does not exist yet.
     r"because it is being terminated|status unknown for quota|error looking up service account"
 )
-_UNKNOWN_FIELD: Final = "failed to create typed patch object"
-"""The server reports a field that its version does not know with status 500."""
+_APPLY_LIMITATION: Final = re.compile(
+    r"failed to create (typed|manager)|error decoding (YAML|patch)|too large|larger than max|unknown format"
+)
+"""Duplicate or missing list keys, unknown fields, objects near the size limit, and servers without apply."""
 _IMMUTABLE: Final = re.compile(
     r"immutable|may not change|may not be changed|cannot change|updates to .* are forbidden|cannot be changed"
 )
@@ -62,8 +64,13 @@ def is_transient(error: KubeRefused) -> bool:
     if error.status == _FORBIDDEN:
         return _TRANSIENT_DENIAL.search(error.server_message) is not None
     if error.status >= _SERVER_ERROR:
-        return _UNKNOWN_FIELD not in error.server_message
+        return not is_apply_limitation(error)
     return error.status in {_NOT_FOUND, _CONFLICT, _TOO_MANY_REQUESTS}
+
+
+def is_apply_limitation(error: KubeRefused) -> bool:
+    """Return whether server-side apply refused an object that a plain create or update may accept."""
+    return _APPLY_LIMITATION.search(error.server_message) is not None
 
 
 def is_conflict(error: KubeRefused) -> bool:

@@ -30,15 +30,21 @@ class ApplyPhase(IntEnum):
     CONFIGURATION = 4
     VOLUMES = 5
     SERVICES = 6
-    NETWORK = 7
+    PODS = 7
+    """Pods without a controller. They precede the workloads, so that an exemption for them admits no other pod."""
+    NETWORK = 8
     """DaemonSets on the host network, which may provide the pod network, as Canal does."""
-    OPERATORS = 8
+    OPERATORS = 9
     """Workloads that serve webhooks or manage custom resources. The restore waits until they are ready."""
-    WORKLOADS = 9
+    WORKLOADS = 10
     """Includes custom resources."""
-    ROUTING = 10
+    ROUTING = 11
     """Objects that route to, scale or protect workloads."""
-    ADMISSION = 11
+    INGRESS_CLASSES = 12
+    """A default class would otherwise be assigned to Ingresses that had none."""
+    LIMITS = 13
+    """Quotas and limit ranges, which may be younger than the objects that exceed them."""
+    ADMISSION = 14
 
 
 _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
@@ -46,7 +52,7 @@ _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
     ("", "namespaces"): ApplyPhase.NAMESPACES,
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations"): ApplyPhase.CLASSES,
     ("flowcontrol.apiserver.k8s.io", "flowschemas"): ApplyPhase.CLASSES,
-    ("networking.k8s.io", "ingressclasses"): ApplyPhase.CLASSES,
+    ("networking.k8s.io", "ingressclasses"): ApplyPhase.INGRESS_CLASSES,
     ("networking.k8s.io", "servicecidrs"): ApplyPhase.CLASSES,
     ("node.k8s.io", "runtimeclasses"): ApplyPhase.CLASSES,
     ("resource.k8s.io", "deviceclasses"): ApplyPhase.CLASSES,
@@ -55,8 +61,9 @@ _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
     ("storage.k8s.io", "storageclasses"): ApplyPhase.CLASSES,
     ("storage.k8s.io", "volumeattributesclasses"): ApplyPhase.CLASSES,
     ("", "serviceaccounts"): ApplyPhase.PERMISSIONS,
-    ("", "limitranges"): ApplyPhase.PERMISSIONS,
-    ("", "resourcequotas"): ApplyPhase.PERMISSIONS,
+    ("", "limitranges"): ApplyPhase.LIMITS,
+    ("", "resourcequotas"): ApplyPhase.LIMITS,
+    ("", "pods"): ApplyPhase.PODS,
     ("networking.k8s.io", "networkpolicies"): ApplyPhase.PERMISSIONS,
     ("rbac.authorization.k8s.io", "clusterroles"): ApplyPhase.PERMISSIONS,
     ("rbac.authorization.k8s.io", "clusterrolebindings"): ApplyPhase.PERMISSIONS,
@@ -129,7 +136,7 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
     rules: dict[str, list[Any]] = {}
     bindings: list[tuple[str, tuple[str, str]]] = []
     for kind, obj in objects:
-        namespaces |= set(_backend_namespaces(kind, obj))
+        namespaces |= set(backend_namespaces(kind, obj))
         match kind.group, kind.plural:
             case "apiextensions.k8s.io", "customresourcedefinitions":
                 groups.add(str(_at(obj, "spec", "group")))
@@ -143,7 +150,7 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
     )
 
 
-def _backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
+def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
     """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
     namespaces: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:

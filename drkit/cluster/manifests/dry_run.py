@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from drkit.cluster.kube.api_errors import is_apply_limitation
+from drkit.cluster.manifests.restorable import without_cluster_ip
 from drkit.common.errors import KubeRefused
 
 if TYPE_CHECKING:
@@ -18,7 +21,7 @@ if TYPE_CHECKING:
 THREADS: Final = 4
 _BATCH_SIZE: Final = 64
 _NOT_FOUND: Final = 404
-_NAMESPACE_TERMINATING: Final = "because it is being terminated"
+_UNTESTABLE: Final = re.compile("because it is being terminated|port is already allocated")
 
 
 @dataclass(frozen=True)
@@ -38,7 +41,7 @@ class DryRunResult:
     accepted: int
     refused: tuple[RejectedObject, ...]
     skipped: tuple[RejectedObject, ...]
-    """Objects whose namespace is terminating, or whose namespace or kind a restore would create first."""
+    """Objects whose namespace or kind is missing, or that a restore creates in another way than by apply."""
 
 
 def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) -> DryRunResult:
@@ -53,26 +56,28 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
     remaining = iter(objects)
     with ThreadPoolExecutor(THREADS, "rehearse") as pool:
         while batch := list(islice(remaining, _BATCH_SIZE)):
-            for status, rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
+            for untestable, rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
                 if rejection is None:
                     accepted += 1
                 else:
-                    (skipped if status == _NOT_FOUND or _NAMESPACE_TERMINATING in rejection.reason else refused).append(
-                        rejection
-                    )
+                    (skipped if untestable else refused).append(rejection)
     return DryRunResult(accepted, tuple(refused), tuple(skipped))
 
 
-def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[int, RejectedObject | None]:
+def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
     metadata = obj.get("metadata") or {}
     namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
     kind_name = f"{kind.api_version}/{kind.plural}"
+    if kind_name == "v1/services":
+        obj = without_cluster_ip(obj)
     try:
-        api.apply(kind.object_path(namespace, name), obj, dry_run=True)
+        # As the manager of an earlier restore, the dry run would try to remove the bindings of claims.
+        api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager="drkit-verify")
     except KubeRefused as error:
-        return error.status, RejectedObject(kind_name, namespace, name, error.message)
+        untestable = error.status == _NOT_FOUND or is_apply_limitation(error) or _UNTESTABLE.search(error.message)
+        return bool(untestable), RejectedObject(kind_name, namespace, name, error.message)
     except ValueError:
-        return 0, RejectedObject(kind_name, namespace, name, "invalid object name")
+        return False, RejectedObject(kind_name, namespace, name, "invalid object name")
     except RecursionError:
-        return 0, RejectedObject(kind_name, namespace, name, "nested too deeply")
-    return 0, None
+        return False, RejectedObject(kind_name, namespace, name, "nested too deeply")
+    return False, None

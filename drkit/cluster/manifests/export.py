@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.manifests import list_objects
@@ -22,7 +22,7 @@ from drkit.common.streams import widen_pipe, write_all
 from drkit.common.tar import TarEntry, TarWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from concurrent.futures import Future
 
     from drkit.cluster.kube.api import Discovery, KubeApi, Resource
@@ -37,6 +37,7 @@ _POLL_SECONDS: Final = 1.0
 _ATTEMPTS_PER_KIND: Final = 2
 _ALIASES: Final = frozenset({("events.k8s.io", "events")})
 """Kinds that serve the same objects as another kind."""
+_DEFINITIONS_GROUP: Final = "apiextensions.k8s.io"
 _METRICS_GROUP: Final = "metrics.k8s.io"
 
 
@@ -141,8 +142,13 @@ class ManifestExport:
     def _read_all(self, spool: Spool) -> Iterator[KindListing | _FailedKind]:
         """Read the kinds concurrently and yield them in order."""
         with ThreadPoolExecutor(THREADS, "manifests") as pool:
+            kinds = exportable_kinds(self._discovery.resources)
+            definitions = {
+                kind: pool.submit(self._read_kind, kind, spool) for kind in kinds if kind.group == _DEFINITIONS_GROUP
+            }
             futures = [
-                pool.submit(self._read_kind, kind, spool) for kind in exportable_kinds(self._discovery.resources)
+                definitions.get(kind) or pool.submit(self._read_as_stored, kind, spool, definitions.values())
+                for kind in kinds
             ]
             try:
                 for future in futures:
@@ -155,6 +161,16 @@ class ManifestExport:
             self._cancelled.set()
             for future in futures:
                 future.cancel()
+
+    def _read_as_stored(
+        self, kind: Resource, spool: Spool, definitions: Iterable[Future[KindListing | _FailedKind]]
+    ) -> KindListing | _FailedKind:
+        """Read a custom resource in its storage version, which needs no conversion webhook and loses no field."""
+        for future in definitions if "." in kind.group else ():
+            listing = future.result()
+            if not isinstance(listing, _FailedKind):
+                kind = replace(kind, version=listing.storage_versions.get(f"{kind.plural}.{kind.group}", kind.version))
+        return self._read_kind(kind, spool)
 
     def _read_kind(self, kind: Resource, spool: Spool) -> KindListing | _FailedKind:
         self._check_canceled()

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fields
 from drkit.common.errors import KubeExpired, KubeRefused, SourceFailed
 from drkit.common.tar import TarEntry, TarWriter
@@ -111,6 +112,8 @@ class KindListing:
     """Tar entries."""
     raw: list[SpooledItem] = field(default_factory=list)
     """Lines of JSON."""
+    storage_versions: dict[str, str] = field(default_factory=dict)
+    """For a list of CRDs: the version in which each one stores its objects, if it is served."""
     _digest: Any = field(default_factory=hashlib.sha256)
     _seen: set[str] = field(default_factory=set)
 
@@ -138,6 +141,8 @@ class KindListing:
             type_meta = {"apiVersion": self.kind.api_version, "kind": self.kind.kind}
             obj = {**type_meta, **item, **type_meta}  # lists of built-in kinds omit these keys; put them first
             lines.append(_json_line(obj))
+            if self.kind.plural == "customresourcedefinitions":
+                self._record_storage_version(name, obj)
             if not skip_reason(obj, self.kind):
                 archive.add(*self._manifest_entry(namespace, name, obj))
                 objects += 1
@@ -147,6 +152,11 @@ class KindListing:
             self.files.append(spool.put(b"".join(files)))
         if lines:
             self.raw.append(spool.put(b"".join(lines)))
+
+    def _record_storage_version(self, name: str, definition: Object) -> None:
+        for version in fields.items(definition, "spec", "versions"):
+            if fields.at(version, "storage") and fields.at(version, "served"):
+                self.storage_versions[name] = fields.text(version, "name")
 
     def _sort_items(self, items: list[Object]) -> list[tuple[str, str, Object]]:
         """Validate the items and sort them by etcd key, the order that most servers use already."""

@@ -11,6 +11,7 @@ import json
 import os
 import shutil
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube.api import Resource
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 MAX_OBJECT_BYTES: Final = 64 * 1024 * 1024
 """The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""
+EARLIER: Final = "earlier"
+"""The key under which a restore adds older exports to the details of a partial one."""
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_COMPONENT_LENGTH: Final = 255
 _CLUSTER_PATH_DEPTH: Final = 5
@@ -177,7 +180,9 @@ class _ExportVerifier:
 
     def check_index(self, content: bytes) -> None:
         try:
-            self._index_matches = json.loads(content) == self._details
+            self._index_matches = json.loads(content) == {
+                key: value for key, value in self._details.items() if key != EARLIER
+            }
         except (ValueError, RecursionError):
             self._index_matches = False
 
@@ -195,8 +200,13 @@ def _unexpected_entry(path: str) -> VerificationFailed:
     return VerificationFailed(f"the manifest export contains an unexpected entry: {path!r}")
 
 
-def extract_export(read: Callable[[int], bytes], details: Mapping[str, Any], directory: Path) -> int:
-    """Atomically extract an export into a new private directory, and return the number of files.
+def extract_export(
+    read: Callable[[int], bytes],
+    details: Mapping[str, Any],
+    directory: Path,
+    more: Iterable[tuple[str, Iterable[bytes]]] = (),
+) -> int:
+    """Atomically extract an export and ``more`` files into a new private directory, and return the file count.
 
     Raises:
         TargetNotEmpty: the directory exists.
@@ -209,7 +219,7 @@ def extract_export(read: Callable[[int], bytes], details: Mapping[str, Any], dir
     partial.mkdir(mode=0o700)
     count = 0
     try:
-        for path, chunks in read_export_files(read, details):
+        for path, chunks in chain(read_export_files(read, details), more):
             destination = partial / path
             _make_private_directory(destination.parent)
             handle = os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)

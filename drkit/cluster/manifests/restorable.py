@@ -1,13 +1,16 @@
 """Decide which objects, and which of their fields, a restore applies.
 
-Generated objects are skipped. Fields that are specific to the old cluster, such as UIDs, volume names and cluster IPs,
-are stripped. The raw part of an export still contains all of them.
+An object or a field is left out only if the new cluster creates it again, or if it has no meaning there. The raw part
+of an export still contains everything.
 """
 
 from __future__ import annotations
 
 import json
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -15,26 +18,39 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource
 
 
+class SkipRule(StrEnum):
+    """The reasons for not restoring an object. docs/guides/objects.md explains each one."""
+
+    HISTORY = "history"
+    NODE_STATE = "node-state"
+    CLUSTER_GENERATED = "cluster-generated"
+    CLUSTER_IDENTITY = "cluster-identity"
+    FINISHED = "finished"
+    OWNER_GENERATED = "owner-generated"
+    BEING_DELETED = "being-deleted"
+    LOST_VOLUME = "lost-volume"
+    UNCLAIMED_VOLUME = "unclaimed-volume"
+
+
 SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
-    ("", "events"): "history, not desired state",
-    ("events.k8s.io", "events"): "history, not desired state",
-    ("", "nodes"): "nodes register themselves",
-    ("", "componentstatuses"): "computed on request",
-    ("certificates.k8s.io", "certificatesigningrequests"): "a request to this cluster's CA",
-    ("coordination.k8s.io", "leases"): "held by running processes",
-    ("coordination.k8s.io", "leasecandidates"): "held by running processes",
-    ("internal.apiserver.k8s.io", "storageversions"): "managed by the API servers",
-    ("k3s.cattle.io", "addons"): "managed by k3s from the files in server/manifests",
-    ("k3s.cattle.io", "etcdsnapshotfiles"): "managed by k3s from the snapshot files",
-    ("networking.k8s.io", "ipaddresses"): "managed by the API server from the services",
-    ("postgresql.cnpg.io", "backups"): "a one-time request; CloudNativePG would run it again",
-    ("resource.k8s.io", "resourceslices"): "managed by the drivers on the nodes",
-    ("storage.k8s.io", "csinodes"): "managed by the kubelets",
-    ("storage.k8s.io", "csistoragecapacities"): "managed by the drivers",
-    ("storage.k8s.io", "volumeattachments"): "specific to this cluster's volumes and nodes",
+    ("", "events"): SkipRule.HISTORY,
+    ("events.k8s.io", "events"): SkipRule.HISTORY,
+    ("", "nodes"): SkipRule.NODE_STATE,
+    ("", "componentstatuses"): SkipRule.CLUSTER_GENERATED,
+    ("certificates.k8s.io", "certificatesigningrequests"): SkipRule.CLUSTER_IDENTITY,
+    ("coordination.k8s.io", "leases"): SkipRule.NODE_STATE,
+    ("coordination.k8s.io", "leasecandidates"): SkipRule.NODE_STATE,
+    ("internal.apiserver.k8s.io", "storageversions"): SkipRule.CLUSTER_GENERATED,
+    ("k3s.cattle.io", "addons"): SkipRule.CLUSTER_GENERATED,
+    ("k3s.cattle.io", "etcdsnapshotfiles"): SkipRule.CLUSTER_GENERATED,
+    ("networking.k8s.io", "ipaddresses"): SkipRule.CLUSTER_GENERATED,
+    ("postgresql.cnpg.io", "backups"): SkipRule.FINISHED,
+    ("resource.k8s.io", "resourceslices"): SkipRule.NODE_STATE,
+    ("storage.k8s.io", "csinodes"): SkipRule.NODE_STATE,
+    ("storage.k8s.io", "csistoragecapacities"): SkipRule.NODE_STATE,
+    ("storage.k8s.io", "volumeattachments"): SkipRule.NODE_STATE,
 }
 _PER_NAMESPACE_CONFIG_MAPS: Final = frozenset({"kube-root-ca.crt"})
-_TOKEN_TYPES: Final = frozenset({"kubernetes.io/service-account-token", "bootstrap.kubernetes.io/token"})
 _NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM: Final = "kube-system"
 _API_SERVER_CONFIG_MAPS: Final = frozenset(
@@ -63,10 +79,20 @@ _GENERATED_ANNOTATIONS: Final = frozenset(
     }
 )
 _CONTROLLER_UID: Final = frozenset({"controller-uid", "batch.kubernetes.io/controller-uid"})
-_HEADLESS: Final = "None"
-
-
-_LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
+_REBUILDING_OPERATORS: Final = frozenset(
+    {"postgresql.cnpg.io", "cert-manager.io", "acme.cert-manager.io", "longhorn.io", "helm.cattle.io", "k3s.cattle.io"}
+)
+"""API groups whose operators rebuild their objects' status and dependents, and would be misled by the old ones."""
+_GENERATED_DEPENDENTS: Final = frozenset(
+    {
+        *(("Deployment", "ReplicaSet"), ("StatefulSet", "ControllerRevision"), ("DaemonSet", "ControllerRevision")),
+        *(("CronJob", "Job"), ("Service", "EndpointSlice"), ("Endpoints", "EndpointSlice")),
+    }
+)
+"""The kinds of an owner and of the dependents that Kubernetes creates for it."""
+_NODE_STORAGE: Final = ("local-path", "longhorn", "topolvm", "openebs", "rook", "linstor", "hostpath", "directpv")
+"""Parts of the names of provisioners that keep data on the cluster's own disks."""
+_ADDRESS_FIELDS: Final = ("clusterIP", "clusterIPs")
 
 
 def skip_reason(obj: Object, kind: Resource) -> str:
@@ -75,23 +101,63 @@ def skip_reason(obj: Object, kind: Resource) -> str:
     if kind_reason:
         return kind_reason
     if "create" not in kind.verbs:
-        return "cannot be created through the API"
+        return SkipRule.CLUSTER_GENERATED
     metadata = obj.get("metadata")
     metadata = metadata if isinstance(metadata, dict) else {}
-    if metadata.get("deletionTimestamp"):
-        return "being deleted"
     # An owner cannot regenerate the same passwords or certificates.
-    if (kind.group, kind.plural) != ("", "secrets") and _has_controller(metadata):
-        return "created by its owner"
+    if (kind.group, kind.plural) != ("", "secrets") and (reason := _skip_dependent(obj, kind)):
+        return reason
+    # A deleted claim or volume stays in service for as long as it is used.
+    if metadata.get("deletionTimestamp") and fields.at(obj, "status", "phase") != "Bound":
+        return SkipRule.BEING_DELETED
     rule = _SKIP_RULES.get((kind.group, kind.plural))
     return rule(obj, metadata) if rule else ""
 
 
-def _has_controller(metadata: Mapping[str, Any]) -> bool:
-    owners = metadata.get("ownerReferences")
-    if not isinstance(owners, list):
-        return False
-    return any(isinstance(owner, dict) and owner.get("controller") is True for owner in owners)
+def _skip_dependent(obj: Object, kind: Resource) -> str:
+    """Skip only what an owner is known to recreate. An unknown operator may create an object only once."""
+    for owner in fields.items(obj, "metadata", "ownerReferences"):
+        if fields.at(owner, "controller") is not True:
+            continue
+        group, owner_kind = fields.text(owner, "apiVersion").rpartition("/")[0], fields.text(owner, "kind")
+        if not group and owner_kind in {"Pod", "Node"} and not obj.get("data"):
+            return SkipRule.NODE_STATE
+        if (
+            (kind.kind == "Pod" and (group or owner_kind in {"ReplicationController", "ReplicaSet"}))
+            or (owner_kind, kind.kind) in _GENERATED_DEPENDENTS
+            or group in _REBUILDING_OPERATORS
+            or (kind.group == "cert-manager.io" and owner_kind in {"Ingress", "Gateway"})
+        ):
+            return SkipRule.OWNER_GENERATED
+    return ""
+
+
+def is_status_rebuilt(kind: Resource) -> bool:
+    """Return whether a controller is known to derive the status of this kind from the new cluster."""
+    group = kind.group
+    return "." not in group or group.endswith((".k8s.io", ".fluxcd.io")) or group in _REBUILDING_OPERATORS
+
+
+def is_account_token(obj: Object) -> bool:
+    """Return whether the object is a Secret that the cluster fills with a service account's token."""
+    return obj.get("kind") == "Secret" and obj.get("type") == "kubernetes.io/service-account-token"
+
+
+def provisioner(obj: Object) -> str:
+    """Return the provisioner that created a PersistentVolume, or an empty string for any other object."""
+    return fields.text(obj, "metadata", "annotations", "pv.kubernetes.io/provisioned-by")
+
+
+def stores_on_nodes(provisioner_name: str) -> bool:
+    """Return whether a provisioner's volumes are lost with the cluster's nodes."""
+    return any(part in provisioner_name for part in _NODE_STORAGE)
+
+
+def was_chosen(obj: Object, field: str) -> bool:
+    """Return whether a client set a field of the spec, at any depth, rather than leaving it to the cluster."""
+    applied = fields.text(obj, "metadata", "annotations", "kubectl.kubernetes.io/last-applied-configuration")
+    managed = [fields.at(entry, "fieldsV1", "f:spec") for entry in fields.items(obj, "metadata", "managedFields")]
+    return f'"{field}":' in applied or f'"f:{field}":' in json.dumps(managed)
 
 
 def _mapping(obj: Mapping[str, Any], key: str) -> Mapping[str, Any]:
@@ -104,35 +170,35 @@ def _is_one_of(value: Any, choices: Collection[str]) -> bool:
 
 
 def _skip_secret(obj: Object, metadata: Mapping[str, Any]) -> str:
-    if _is_one_of(obj.get("type"), _TOKEN_TYPES):
-        return "a token of this cluster"
+    if obj.get("type") == "bootstrap.kubernetes.io/token":
+        return SkipRule.CLUSTER_IDENTITY
     if _mapping(metadata, "labels").get("cert-manager.io/next-private-key") == "true":
-        return "temporary key of a certificate request; cert-manager generates a new one"
+        return SkipRule.OWNER_GENERATED
     if metadata.get("namespace") == _KUBE_SYSTEM:
         name = str(metadata.get("name"))
         if name.endswith(_NODE_PASSWORD_SUFFIX):
-            return "created by k3s when the node registers"
+            return SkipRule.CLUSTER_IDENTITY
         if name == "k3s-serving":
-            return "created by k3s with this cluster's CA"
+            return SkipRule.CLUSTER_IDENTITY
     return ""
 
 
 def _skip_config_map(_: Object, metadata: Mapping[str, Any]) -> str:
     name = metadata.get("name")
     if _is_one_of(name, _PER_NAMESPACE_CONFIG_MAPS):
-        return "created in each namespace"
+        return SkipRule.CLUSTER_GENERATED
     if _is_one_of(name, _API_SERVER_CONFIG_MAPS) and metadata.get("namespace") == _KUBE_SYSTEM:
-        return "created by the API server"
+        return SkipRule.CLUSTER_GENERATED
     if name == RESTORE_RECORD and metadata.get("namespace") == _KUBE_SYSTEM:
-        return "identifies the restore that built this cluster"
+        return SkipRule.CLUSTER_IDENTITY
     return ""
 
 
 def _skip_pod(obj: Object, metadata: Mapping[str, Any]) -> str:
     if _is_one_of(_mapping(obj, "status").get("phase"), {"Succeeded", "Failed"}):
-        return "completed"
+        return SkipRule.FINISHED
     if "kubernetes.io/config.mirror" in _mapping(metadata, "annotations"):
-        return "created by a kubelet from a file"
+        return SkipRule.NODE_STATE
     return ""
 
 
@@ -141,7 +207,7 @@ def _skip_job(obj: Object, _: Mapping[str, Any]) -> str:
     for condition in conditions if isinstance(conditions, list) else []:
         ended = isinstance(condition, dict) and _is_one_of(condition.get("type"), {"Complete", "Failed"})
         if ended and condition.get("status") == "True":
-            return "completed; restoring it would run it again"
+            return SkipRule.FINISHED
     return ""
 
 
@@ -154,24 +220,24 @@ def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
         or _is_kubernetes_service(metadata)
     )
     # Hand-written endpoints of a service without a selector are restored: no controller recreates them.
-    return "created by its service" if generated else ""
+    return SkipRule.OWNER_GENERATED if generated else ""
 
 
 def _skip_endpoint_slice(_: Object, metadata: Mapping[str, Any]) -> str:
     labels = _mapping(metadata, "labels")
     manager = labels.get("endpointslice.kubernetes.io/managed-by")
     generated = isinstance(manager, str) and manager.endswith(".k8s.io")
-    return "created by its service" if generated or _is_kubernetes_service(metadata) else ""
+    return SkipRule.OWNER_GENERATED if generated or _is_kubernetes_service(metadata) else ""
 
 
 def _skip_daemon_set(_: Object, metadata: Mapping[str, Any]) -> str:
     # The name ends with the service's UID, which differs in a new cluster.
     is_service_lb = "svccontroller.k3s.cattle.io/svcname" in _mapping(metadata, "labels")
-    return "created for its service by k3s's load balancer" if is_service_lb else ""
+    return SkipRule.CLUSTER_GENERATED if is_service_lb else ""
 
 
 def _skip_service(_: Object, metadata: Mapping[str, Any]) -> str:
-    return "created by the API server" if _is_kubernetes_service(metadata) else ""
+    return SkipRule.CLUSTER_GENERATED if _is_kubernetes_service(metadata) else ""
 
 
 def _is_kubernetes_service(metadata: Mapping[str, Any]) -> bool:
@@ -180,21 +246,21 @@ def _is_kubernetes_service(metadata: Mapping[str, Any]) -> bool:
 
 def _skip_api_service(_: Object, metadata: Mapping[str, Any]) -> str:
     automanaged = "kube-aggregator.kubernetes.io/automanaged" in _mapping(metadata, "labels")
-    return "created by the API server" if automanaged else ""
+    return SkipRule.CLUSTER_GENERATED if automanaged else ""
 
 
 def _skip_service_cidr(_: Object, metadata: Mapping[str, Any]) -> str:
-    return "created by the API server" if metadata.get("name") == "kubernetes" else ""
+    return SkipRule.CLUSTER_GENERATED if metadata.get("name") == "kubernetes" else ""
 
 
 def _skip_flow_control(_: Object, metadata: Mapping[str, Any]) -> str:
     auto_updated = _mapping(metadata, "annotations").get("apf.kubernetes.io/autoupdate-spec") == "true"
-    return "created by the API server" if auto_updated else ""
+    return SkipRule.CLUSTER_GENERATED if auto_updated else ""
 
 
-def _skip_volume(_: Object, metadata: Mapping[str, Any]) -> str:
-    dynamic = "pv.kubernetes.io/provisioned-by" in _mapping(metadata, "annotations")
-    return "created for its claim by a provisioner" if dynamic else ""
+def _skip_volume(obj: Object, _: Mapping[str, Any]) -> str:
+    on_node = stores_on_nodes(provisioner(obj)) or _mapping(obj, "spec").keys() & {"hostPath", "local"}
+    return SkipRule.LOST_VOLUME if provisioner(obj) and on_node else ""
 
 
 def is_packaged_chart(obj: Object) -> bool:
@@ -204,7 +270,7 @@ def is_packaged_chart(obj: Object) -> bool:
 
 
 def _skip_helm_chart(obj: Object, _: Mapping[str, Any]) -> str:
-    return "packaged with k3s" if is_packaged_chart(obj) else ""
+    return SkipRule.CLUSTER_GENERATED if is_packaged_chart(obj) else ""
 
 
 _SKIP_RULES: Final[Mapping[tuple[str, str], Callable[[Object, Mapping[str, Any]], str]]] = {
@@ -237,7 +303,48 @@ def strip_generated_fields(obj: Object) -> Object:
     spec = obj.get("spec")
     if rule is not None and isinstance(spec, dict):
         result["spec"] = rule(obj, spec)
+    return _without_token(result) if is_account_token(obj) else result
+
+
+def desired_state(kind: Resource, obj: Object) -> Object:
+    """Return what a restore applies: the stripped object, with a claim's binding and a custom resource's status."""
+    result = strip_generated_fields(obj)
+    if "status" in obj and not is_status_rebuilt(kind):
+        result["status"] = obj["status"]
+    if is_claim(obj) and fields.text(obj, "spec", "volumeName"):
+        # A claim without a class would get the default one, which its volume does not have.
+        annotated = fields.text(obj, "metadata", "annotations", "volume.beta.kubernetes.io/storage-class")
+        result["spec"] = obj["spec"] if annotated else {"storageClassName": "", **obj["spec"]}
     return result
+
+
+def is_claim(obj: Object) -> bool:
+    """Return whether the object is a PersistentVolumeClaim."""
+    return (obj.get("apiVersion"), obj.get("kind")) == ("v1", "PersistentVolumeClaim")
+
+
+def unbind_claim(obj: Object) -> Object:
+    """Return a claim that gets a new volume. Other objects are returned as they are."""
+    return {**obj, "spec": _strip_claim(obj, _mapping(obj, "spec"))} if is_claim(obj) else obj
+
+
+def without_cluster_ip(service: Object) -> Object:
+    """Return a Service whose address the cluster assigns. A headless Service stays headless."""
+    spec = _mapping(service, "spec")
+    return service if spec.get("clusterIP") == "None" else {**service, "spec": _without(spec, _ADDRESS_FIELDS)}
+
+
+def _without_token(secret: Object) -> Object:
+    """Remove what the old cluster issued, so that the new cluster fills the Secret."""
+    metadata = dict(_mapping(secret, "metadata"))
+    metadata["annotations"] = _without(_mapping(metadata, "annotations"), ("kubernetes.io/service-account.uid",))
+    if labels := _mapping(metadata, "labels"):
+        metadata["labels"] = _without(labels, (key for key in labels if key.startswith("kubernetes.io/legacy-token-")))
+    return {
+        **secret,
+        "metadata": metadata,
+        "data": _without(_mapping(secret, "data"), ("token", "ca.crt", "namespace")),
+    }
 
 
 def _strip_metadata(metadata: Mapping[str, Any]) -> dict[str, Any]:
@@ -255,78 +362,17 @@ def _without(mapping: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
     return {key: value for key, value in mapping.items() if key not in dropped}
 
 
-def _strip_service(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    headless = spec.get("clusterIP") == _HEADLESS
-    result = spec if headless else _without(spec, ("clusterIP", "clusterIPs"))
-    explicit = _ExplicitNodePorts(obj)
-    if not explicit.health_check:
-        result = _without(result, ("healthCheckNodePort",))
-    ports = spec.get("ports")
-    if isinstance(ports, list):
-        result = {
-            **result,
-            "ports": [port if explicit.should_keep(port) else _without_node_port(port) for port in ports],
-        }
-    return result
+def _strip_claim(_: Object, spec: Mapping[str, Any]) -> dict[str, Any]:
+    # The snapshot or claim that once filled the volume may no longer exist, and a new claim would wait for it.
+    return _without(spec, ("volumeName", "dataSource", "dataSourceRef") if spec.get("volumeName") else ())
 
 
-class _ExplicitNodePorts:
-    """The node ports that the user set, according to managed fields and the last applied configuration.
-
-    Clients rely on these ports, whereas an auto-assigned port may be taken in the new cluster. Velero uses the same
-    rule (https://velero.io/docs/main/restore-reference/#preserve-nodeports).
-    """
-
-    def __init__(self, obj: Object) -> None:
-        self._ports: set[tuple[Any, Any]] = set()
-        self.health_check = False
-        metadata = obj.get("metadata")
-        metadata = metadata if isinstance(metadata, dict) else {}
-        for entry in metadata.get("managedFields") or []:
-            self._add_managed_fields(entry)
-        annotations = metadata.get("annotations")
-        applied = annotations.get(_LAST_APPLIED) if isinstance(annotations, dict) else None
-        if isinstance(applied, str):
-            self._add_last_applied(applied)
-
-    def should_keep(self, port: Any) -> bool:
-        if not isinstance(port, dict) or "nodePort" not in port:
-            return True
-        return (port.get("port"), port.get("protocol", "TCP")) in self._ports
-
-    def _add_managed_fields(self, entry: Any) -> None:
-        try:
-            spec = entry["fieldsV1"]["f:spec"]
-            self.health_check |= "f:healthCheckNodePort" in spec
-            for key, fields in (spec.get("f:ports") or {}).items():
-                if key.startswith("k:") and "f:nodePort" in fields:
-                    port = json.loads(key[2:])
-                    self._ports.add((port.get("port"), port.get("protocol", "TCP")))
-        except (KeyError, TypeError, ValueError, AttributeError):
-            return  # malformed, or without a spec
-
-    def _add_last_applied(self, text: str) -> None:
-        try:
-            spec = json.loads(text)["spec"]
-            self.health_check |= "healthCheckNodePort" in spec
-            for port in spec.get("ports") or []:
-                if "nodePort" in port:
-                    self._ports.add((port.get("port"), port.get("protocol", "TCP")))
-        except (KeyError, TypeError, ValueError, AttributeError, RecursionError):
-            return  # malformed, or without a spec
-
-
-def _without_node_port(port: dict[str, Any]) -> dict[str, Any]:
-    return _without(port, ("nodePort",))
-
-
-def _strip_claim(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    return _without(spec, ("volumeName",))
-
-
-def _strip_volume(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
+def _strip_volume(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     claim = spec.get("claimRef")
-    return {**spec, "claimRef": _without(claim, ("uid", "resourceVersion"))} if isinstance(claim, dict) else spec
+    # The UID of the deleted claim keeps a released volume from being bound to a newer claim of the same name.
+    if not isinstance(claim, dict) or _is_one_of(fields.at(obj, "status", "phase"), {"Released", "Failed"}):
+        return spec
+    return {**spec, "claimRef": _without(claim, ("uid", "resourceVersion"))}
 
 
 def _strip_job(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
@@ -344,13 +390,13 @@ def _without_controller(metadata: dict[str, Any]) -> dict[str, Any]:
     return {**metadata, "labels": _without(labels, _CONTROLLER_UID)} if isinstance(labels, dict) else metadata
 
 
-def _strip_pod(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
-    # The node may no longer exist, and ephemeral containers can only be added to a running pod.
-    return _without(spec, ("nodeName", "ephemeralContainers"))
+def _strip_pod(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
+    # Admission derives these from the pod's classes. Ephemeral containers can only be added to a running pod.
+    result = _without(spec, ("priority", "preemptionPolicy", "overhead", "ephemeralContainers"))
+    return result if was_chosen(obj, "nodeName") else _without(result, ("nodeName",))
 
 
-_STRIP_RULES: Final = {
-    "v1 Service": _strip_service,
+_STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, Any]]]] = {
     "v1 PersistentVolumeClaim": _strip_claim,
     "v1 PersistentVolume": _strip_volume,
     "v1 Pod": _strip_pod,

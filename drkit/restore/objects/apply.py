@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster.manifests.apply_order import ApplyPhase
-from drkit.common.errors import KubeUnreachable, RestoreFailed
-from drkit.restore.objects import readiness
+from drkit.cluster.manifests.apply_order import ApplyPhase, backend_namespaces, can_be_operator
+from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.restore.nodes.stale_objects import CLUSTERS
+from drkit.restore.objects import owners, readiness, workarounds
 from drkit.restore.objects.apply_object import ApplyAction, ApplyRejected, LiveObjectIndex, ObjectApplier
 from drkit.restore.objects.readiness import PollBackoff
 
@@ -31,7 +33,10 @@ if TYPE_CHECKING:
 
 STALL_SECONDS: Final = 60.0
 
-WEBHOOKS_DEFERRED: Final = "applied only after all other objects are restored"
+_PODS_SECONDS: Final = 10.0
+"""How long limits wait for controllers to create the pods that may exceed them."""
+_EXEMPTION_SECONDS: Final = 5.0
+"""How long the API server may take to notice a changed Namespace or CRD."""
 
 THREADS: Final = 8
 
@@ -43,6 +48,8 @@ def apply(
     *,
     stall_seconds: float = STALL_SECONDS,
     progress: Progress = lambda _done, _total: None,
+    in_use: bool = False,
+    defer_limits: bool = False,
 ) -> ApplySummary:
     """Apply all objects. Safe to repeat.
 
@@ -51,25 +58,38 @@ def apply(
         transform: returns the object to apply, or ``None`` to exclude it.
         stall_seconds: how long to retry transient errors without any progress.
         progress: called with the finished and total number of objects.
+        in_use: the cluster is in use, so its schemas and Pod Security levels are never lifted.
+        defer_limits: leave quotas and limits to a later call, because more objects and pods will follow.
 
     Raises:
-        RestoreFailed: some objects were rejected. The message lists them all.
+        ObjectsRefused: some objects were rejected, and all others were applied.
         KubeUnreachable: the API server stayed unreachable.
         KubeRefused: the live objects cannot be read.
     """
     run = _ApplyRun(api, objects, transform, stall_seconds, progress)
     for phase in ApplyPhase:
-        run.apply(phase)
+        if phase is ApplyPhase.LIMITS:
+            run.attach_owners()
+            if defer_limits:
+                continue
+            run.await_limited_pods()
+        elif phase is ApplyPhase.ADMISSION:
+            run.check_webhook_backends()
+        refused = run.apply(phase)
+        if refused and not in_use:
+            run.apply_with_exemptions(refused)
         if phase is ApplyPhase.DEFINITIONS:
             run.await_definitions()
         elif phase is ApplyPhase.NAMESPACES:
             run.check_namespaces()
+        elif phase is ApplyPhase.PODS:
+            run.apply_default_resources()
     return run.outcome()
 
 
 @dataclass(frozen=True)
 class ApplySummary:
-    """The summary of a successful run.
+    """The summary of the objects that were not refused.
 
     Attributes:
         equal: objects that already matched.
@@ -103,14 +123,72 @@ class _ApplyRun:
         self._failed: dict[ObjectEntry, str] = {}
         self._finished = 0
 
-    def apply(self, phase: ApplyPhase) -> None:
-        """Apply the objects of a phase. Webhooks are applied only if nothing has failed."""
-        entries = [entry for entry in self._objects.entries if entry.phase is phase and entry not in self._failed]
-        if phase is ApplyPhase.ADMISSION and self._failed:
-            self._fail(dict.fromkeys(entries, WEBHOOKS_DEFERRED))
-            return
-        for has_node_port in (True, False):
-            self._apply_batch([entry for entry in entries if entry.has_node_port is has_node_port])
+    def apply(self, phase: ApplyPhase) -> list[ObjectEntry]:
+        """Apply the objects of a phase, and return those that were refused."""
+        entries = self._in_phase(phase)
+        for first in (True, False):
+            self._apply_batch([entry for entry in entries if _goes_first(entry) is first])
+        return [entry for entry in entries if entry in self._failed]
+
+    def apply_with_exemptions(self, refused: Sequence[ObjectEntry]) -> None:
+        """Apply objects that are older than their CRD's schema or their namespace's Pod Security level."""
+        restored = {
+            (entry.kind.kind, entry.name): entry
+            for entry, result in self._results.items()
+            if entry.phase <= ApplyPhase.NAMESPACES and result and result.action is not ApplyAction.SKIPPED
+        }
+        groups: dict[ObjectEntry, list[ObjectEntry]] = {}
+        for entry in refused:
+            key = workarounds.find_restriction(self._api, entry, self._failed[entry])
+            if key is not None and key in restored:
+                groups.setdefault(restored[key], []).append(entry)
+        for restriction, entries in groups.items():
+            lift, reinstate = workarounds.exemption_patches(self._objects.load(restriction))
+            try:
+                with suppress(KubeRefused):  # the objects keep their first reason
+                    self._api.patch(restriction.path, lift)
+                    self._retry(entries)
+            finally:
+                self._api.patch(restriction.path, reinstate)
+
+    def _retry(self, entries: Sequence[ObjectEntry]) -> None:
+        backoff = PollBackoff(_EXEMPTION_SECONDS)
+        while entries and not backoff.has_expired():
+            backoff.wait()
+            for entry, result in apply_with_retries(entries, self._apply_entry, 0, lambda: None).done.items():
+                self._results[entry] = result
+                del self._failed[entry]
+            entries = [entry for entry in entries if entry in self._failed]
+
+    def apply_default_resources(self) -> None:
+        """Create the LimitRanges with their defaults alone, so that the pods of workloads get these."""
+        for entry in self._in_phase(ApplyPhase.LIMITS):
+            if entry.kind.kind == "LimitRange" and (desired := self._transform(self._objects.load(entry))):
+                with suppress(KubeRefused, ValueError):  # it exists, or its own phase reports the error
+                    self._api.create(entry.path.rpartition("/")[0], workarounds.only_defaults(desired))
+
+    def await_limited_pods(self) -> None:
+        namespaces = {entry.namespace for entry in self._in_phase(ApplyPhase.LIMITS)}
+        readiness.wait_for_pods(self._api, namespaces, _PODS_SECONDS)
+
+    def attach_owners(self) -> None:
+        """Restore owner references before webhooks can block that. CloudNativePG's have to wait for the databases."""
+        dependents = [dependent for dependent in self._objects.dependents() if not dependent.has_owner(CLUSTERS)]
+        owners.restore_owner_references(self._api, dependents, seconds=0)
+
+    def check_webhook_backends(self) -> None:
+        """Fail the webhooks whose backend may have been refused: they would block the rest of the restore."""
+        refused = {
+            entry.namespace: entry
+            for entry in self._failed
+            if can_be_operator(entry.kind) or entry.phase is ApplyPhase.SERVICES
+        }
+        for entry in self._in_phase(ApplyPhase.ADMISSION):
+            for namespace in refused.keys() & backend_namespaces(entry.kind, self._objects.load(entry)):
+                self._failed[entry] = f"its backend may need {refused[namespace]}, which was refused"
+
+    def _in_phase(self, phase: ApplyPhase) -> list[ObjectEntry]:
+        return [entry for entry in self._objects.entries if entry.phase is phase and entry not in self._failed]
 
     def await_definitions(self) -> None:
         """Wait for the CRDs, and fail the objects whose kind is not served."""
@@ -125,7 +203,7 @@ class _ApplyRun:
 
     def outcome(self) -> ApplySummary:
         if self._failed:
-            raise rejection_error(self._failed, len(self._objects.entries))
+            raise ObjectsRefused(self._failed, summarize_results(self._results), len(self._objects.entries))
         return summarize_results(self._results)
 
     def _apply_batch(self, entries: Sequence[ObjectEntry]) -> None:
@@ -143,7 +221,9 @@ class _ApplyRun:
         self._progress(self._finished, len(self._objects.entries))
 
     def _fail(self, failed: Mapping[ObjectEntry, str]) -> None:
-        self._failed |= failed
+        for entry, reason in failed.items():
+            if self._transform(self._objects.load(entry)) is not None:
+                self._failed[entry] = reason
 
     def _accepted(self, phase: ApplyPhase) -> list[ObjectEntry]:
         return [entry for entry, result in self._results.items() if result is not None and entry.phase is phase]
@@ -177,16 +257,21 @@ def summarize_results(results: Mapping[ObjectEntry, ApplyResult | None]) -> Appl
     )
 
 
-def rejection_error(failures: Mapping[ObjectEntry, str], total: int) -> RestoreFailed:
-    """Return an error that lists all rejected objects, grouped by reason."""
-    by_reason: dict[str, list[str]] = {}
-    for entry, reason in failures.items():
-        by_reason.setdefault(reason, []).append(str(entry))
-    lines = [f"  {', '.join(sorted(names))}: {reason}" for reason, names in by_reason.items()]
-    return RestoreFailed(
-        "\n".join([f"{len(failures)} of {total} objects could not be applied to the new cluster", *lines]),
-        "fix these errors and continue with --resume, which skips the restored objects",
-    )
+def _goes_first(entry: ObjectEntry) -> bool:
+    # A claim that is created before its volume is bound only at the controller's next resync.
+    return entry.has_chosen_address or entry.kind.kind == "PersistentVolume"
+
+
+class ObjectsRefused(RestoreFailed):
+    """Some objects were refused. ``refused`` has their reasons, and ``summary`` covers all others."""
+
+    def __init__(self, refused: Mapping[ObjectEntry, str], summary: ApplySummary, total: int) -> None:
+        by_reason: dict[str, list[str]] = {}
+        for entry, reason in refused.items():
+            by_reason.setdefault(reason, []).append(str(entry))
+        lines = [f"  {', '.join(sorted(names))}: {reason}" for reason, names in by_reason.items()]
+        super().__init__("\n".join([f"{len(refused)} of {total} objects could not be applied", *lines]))
+        self.refused, self.summary = refused, summary
 
 
 class ApplyRound:

@@ -7,14 +7,15 @@ import json
 import time
 from dataclasses import dataclass
 from enum import Enum
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster.kube import api_errors
-from drkit.cluster.kube.api import get_if_exists, list_if_served
-from drkit.cluster.manifests.restorable import strip_generated_fields
+from drkit.cluster.kube import api_errors, fields
+from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists, list_if_served
+from drkit.cluster.manifests.restorable import desired_state, strip_generated_fields
 from drkit.common import process
 from drkit.common.errors import KubeRefused
-from drkit.restore.objects import cluster_managed
+from drkit.restore.objects import cluster_managed, workarounds
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -98,7 +99,7 @@ class LiveObjectIndex:
             metadata = obj["metadata"]
             key = str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
             if key in names:
-                digests[key] = object_digest(strip_generated_fields(with_type_meta(obj, kind)))
+                digests[key] = object_digest(desired_state(kind, with_type_meta(obj, kind)))
         return digests
 
     def _get_individually(self, kind: Resource, names: set[tuple[str, str]]) -> Iterable[Object]:
@@ -140,14 +141,21 @@ class ObjectApplier:
             raise ApplyRejected("nested too deeply", transient=False) from None
 
     def _apply_or_replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
-        reason = cluster_managed.managed_reason(entry.kind, desired, live, self.k3s_components)
+        reason = cluster_managed.managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited)
         if reason:
             return ApplyResult(ApplyAction.SKIPPED, reason)
         if live is not None and live["metadata"].get("deletionTimestamp"):
             raise ApplyRejected("the existing object is being deleted", transient=True)
+        if live is not None:
+            desired = workarounds.keep_live_binding(self.api, entry, desired, live)
         try:
             return self._apply(entry, path, desired, live)
         except KubeRefused as error:
+            if (reduced := workarounds.without_refused_fields(desired, error)) != desired:
+                result = self._apply_or_replace(entry, path, reduced, live)
+                if entry.kind.kind == "Ingress":  # only a new Ingress has to agree with its class annotation
+                    self._write(path, desired)
+                return result
             live = get_if_exists(self.api, path) if api_errors.is_immutable_error(error) else None
             if live is None:
                 raise
@@ -155,29 +163,48 @@ class ObjectApplier:
 
     def _apply(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
         try:
-            applied = self.api.apply(path, desired, dry_run=False, take_over=False)
+            applied = self._write(path, desired, take_over=False)
         except KubeRefused as error:
             if not api_errors.is_conflict(error):
                 raise
             # The cluster may have created the object since the last check, and then manages it.
             reason = cluster_managed.managed_reason(
-                entry.kind, desired, get_if_exists(self.api, path), self.k3s_components
+                entry.kind, desired, get_if_exists(self.api, path), self.k3s_components, edited=entry.edited
             )
             if reason:
                 return ApplyResult(ApplyAction.SKIPPED, reason)
-            self.api.apply(path, desired, dry_run=False)
-            return ApplyResult(ApplyAction.APPLIED, taken_over=api_errors.describe_conflicts(error))
+            self._write(path, desired)
+            own = api_errors.conflicting_managers(error) == {FIELD_MANAGER}
+            return ApplyResult(ApplyAction.APPLIED, taken_over="" if own else api_errors.describe_conflicts(error))
         # A no-op apply keeps the resource version, for example if only server defaults differ.
         unchanged = live is not None and _resource_version(live) == _resource_version(applied)
         return ApplyResult(ApplyAction.UNCHANGED if unchanged else ApplyAction.APPLIED)
 
+    def _write(self, path: str, desired: Object, *, take_over: bool = True) -> Object:
+        try:
+            written = self.api.apply(path, desired, dry_run=False, take_over=take_over)
+        except KubeRefused as error:
+            if not api_errors.is_apply_limitation(error):
+                raise
+            exists = get_if_exists(self.api, path) is not None
+            written = self.api.patch(path, desired) if exists else self.api.create(path.rpartition("/")[0], desired)
+        status = desired.get("status")
+        if not status or status == written.get("status") or has_controller_status(written):
+            return written
+        try:
+            return self.api.patch(f"{path}/status", {"status": status})
+        except KubeRefused as error:
+            if error.status != HTTPStatus.NOT_FOUND:  # without the subresource, the status was written above
+                raise
+        return written
+
     def _replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object, error: KubeRefused) -> ApplyResult:
-        fields = ", ".join(
+        changed = ", ".join(
             api_errors.changed_immutable_fields(error, entry.kind, strip_generated_fields(live), desired)
         )
         if not api_errors.may_replace(entry.kind):
             raise ApplyRejected(
-                f"the existing object differs in immutable fields: {fields}; delete it if it is not needed",
+                f"the existing object differs in immutable fields: {changed}; delete it if it is not needed",
                 transient=False,
             )
         uid = str(live["metadata"].get("uid") or "")
@@ -187,8 +214,16 @@ class ObjectApplier:
             if time.monotonic() > deadline:
                 raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
             process.pause(_POLL_SECONDS)
-        self.api.apply(path, desired, dry_run=False)
-        return ApplyResult(ApplyAction.REPLACED, fields)
+        self._write(path, desired)
+        return ApplyResult(ApplyAction.REPLACED, changed)
+
+
+def has_controller_status(live: Object) -> bool:
+    """Return whether a client other than drkit has written an object's status."""
+    return any(
+        fields.text(entry, "manager") != FIELD_MANAGER and "f:status" in fields.mapping(entry, "fieldsV1")
+        for entry in fields.items(live, "metadata", "managedFields")
+    )
 
 
 def _resource_version(obj: Object) -> str:

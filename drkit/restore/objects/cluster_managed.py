@@ -29,6 +29,9 @@ _RBAC_GROUP: Final = "rbac.authorization.k8s.io"
 _K3S_MANAGERS: Final = frozenset({"k3s", "k3s-supervisor", "k3s-cloud-controller-manager", "deploy", "helm-controller"})
 _BOOKKEEPING_MANAGERS: Final = frozenset({"kube-controller-manager", "kube-scheduler", "kubelet"})
 """Field managers that also update objects they did not create."""
+_SYSTEM_MANAGERS: Final = (
+    _K3S_MANAGERS | _BOOKKEEPING_MANAGERS | {"kube-apiserver", "clusterrole-aggregation-controller", "helm"}
+)
 _HELM_RELEASE_TYPE: Final = "helm.sh/release.v1"
 
 NamespacedName = tuple[str, str]
@@ -50,7 +53,18 @@ def parse_k3s_components(addons: Iterable[Object], charts: Iterable[Object]) -> 
     return K3sComponents(frozenset(names), frozenset(_release_name(obj) for obj in charts if is_packaged_chart(obj)))
 
 
-def managed_reason(kind: Resource, desired: Object, live: Object | None, components: K3sComponents) -> str:
+def was_edited(obj: Object) -> bool:
+    """Return whether a client other than Kubernetes and k3s has set fields of a raw object."""
+    return any(
+        str(entry.get("manager")).partition("@")[0] not in _SYSTEM_MANAGERS
+        for entry in _list(_mapping(obj, "metadata").get("managedFields"))
+        if isinstance(entry, dict) and entry.get("subresource") != "status"
+    )
+
+
+def managed_reason(
+    kind: Resource, desired: Object, live: Object | None, components: K3sComponents, *, edited: bool = False
+) -> str:
     """Return why an object counts as cluster-managed, or an empty string if it should be restored."""
     annotations = _mapping(desired, "metadata", "annotations")
     if _wrangler_owner(annotations, "Addon") in components.addons:
@@ -59,7 +73,8 @@ def managed_reason(kind: Resource, desired: Object, live: Object | None, compone
         desired, annotations, components
     ):
         return "installed by k3s with a packaged chart"
-    if live is None:
+    # The API server keeps the rules and subjects that a user adds to its default roles and bindings.
+    if live is None or (edited and _is_default_rbac(live)):
         return ""
     if _is_managed_by_k3s(kind, live):
         return "managed by k3s"

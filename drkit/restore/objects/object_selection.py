@@ -17,15 +17,19 @@ from __future__ import annotations
 import difflib
 import json
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
 
-from drkit.cluster.manifests import apply_order
+from drkit.cluster.kube import fields
+from drkit.cluster.manifests import apply_order, restorable
 from drkit.cluster.manifests.list_objects import Spool, SpooledItem
+from drkit.cluster.manifests.restorable import SkipRule
 from drkit.common.errors import NoSuchPoint, RestoreFailed, UsageError, VerificationFailed
+from drkit.restore.objects.cluster_managed import was_edited
+from drkit.restore.objects.owners import Dependent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from drkit.cluster.kube.api import Object, Resource
     from drkit.cluster.manifests.apply_order import ApplyPhase, TypedObject
@@ -35,9 +39,11 @@ SOURCE: Final = "manifests"
 NO_NAMESPACE: Final = "-"
 _MAX_SEGMENTS: Final = 4
 _SUGGESTIONS: Final = 3
+_RELATED_KINDS: Final = frozenset({"Namespace", "Service", "Endpoints", "PersistentVolume", "PersistentVolumeClaim"})
+"""Core kinds whose objects decide how other objects are restored."""
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, kw_only=True)
 class ObjectEntry:
     """A spooled object and its phase. Entries compare by identity."""
 
@@ -46,10 +52,22 @@ class ObjectEntry:
     """Empty for cluster-scoped objects."""
     name: str
     phase: ApplyPhase
-    _: KW_ONLY
-    has_node_port: bool
-    """Services with explicit node ports go first, before those ports can be assigned at random."""
     record: SpooledItem
+    skipped_by: str
+    """The ``SkipRule`` that leaves the object out, if any."""
+    owned: bool
+    edited: bool
+    """Whether a client other than Kubernetes and k3s has written to the object."""
+    has_chosen_address: bool
+    """Such Services go first, before their address or ports can be assigned at random."""
+    unbound: bool = False
+    """Whether the object is a claim whose volume is not restored."""
+
+    @property
+    def selector(self) -> str:
+        """The ``--only`` argument that selects this object."""
+        kind = f"{self.kind.plural}.{self.kind.group}".rstrip(".")
+        return str(ObjectSelector(self.namespace or NO_NAMESPACE, kind, self.name))
 
     @property
     def path(self) -> str:
@@ -65,56 +83,132 @@ class SpooledObjects:
     """The objects to restore. Thread-safe, and valid only inside the ``gather`` block."""
 
     entries: Sequence[ObjectEntry]
+    skipped: Sequence[ObjectEntry]
+    """The objects that are not applied. The comparison accounts for them too."""
     _spool: Spool
+    _renamed: Collection[str]
 
-    def load(self, entry: ObjectEntry) -> Object:
+    def load_raw(self, entry: ObjectEntry) -> Object:
+        """Return the object as the old cluster had it."""
         obj: Object = json.loads(self._spool.get(entry.record))
         return obj
+
+    def load(self, entry: ObjectEntry) -> Object:
+        """Return the object to apply."""
+        raw = self.load_raw(entry)
+        return restorable.desired_state(entry.kind, restorable.unbind_claim(raw) if entry.unbound else raw)
 
     def objects(self) -> Iterator[TypedObject]:
         for entry in self.entries:
             yield entry.kind, self.load(entry)
 
+    def dependents(self) -> list[Dependent]:
+        """Return the objects that had owner references."""
+        return [
+            Dependent(
+                kind=entry.kind,
+                namespace=entry.namespace,
+                name=entry.name,
+                references=fields.items(self.load_raw(entry), "metadata", "ownerReferences"),
+                renamed=entry.namespace in self._renamed,
+            )
+            for entry in self.entries
+            if entry.owned
+        ]
+
 
 @contextmanager
-def gather(objects: Iterable[TypedObject]) -> Iterator[SpooledObjects]:
-    """Spool the result of ``restorable_objects`` and assign each object to a phase.
+def gather(objects: Iterable[TypedObject], *, renamed: Collection[str] = ()) -> Iterator[SpooledObjects]:
+    """Spool the raw objects of an export, decide which ones to restore, and assign each to a phase.
+
+    Args:
+        renamed: the new names of renamed namespaces.
 
     Raises:
         RestoreFailed: the temporary directory is full.
         VerificationFailed: the objects do not match the descriptor.
     """
     with Spool() as spool:
-        spooled: list[tuple[Resource, str, str, bool, SpooledItem]] = []
+        entries: list[ObjectEntry] = []
+        relations = _Relations()
 
         def spool_objects() -> Iterator[TypedObject]:
             for kind, obj in objects:
-                try:
-                    spooled.append(
-                        (kind, *_require_name(kind, obj), _has_node_port(kind, obj), spool.put(_serialize(obj)))
-                    )
-                except OSError as error:
-                    raise RestoreFailed(
-                        f"cannot buffer the objects to restore: {error.strerror}",
-                        "free up space in the temporary directory",
-                    ) from error
-                yield kind, obj
+                entries.append(entry := _spool_object(kind, obj, spool))
+                relations.add(entry, obj)
+                if not entry.skipped_by:
+                    yield kind, obj
 
         operators = apply_order.detect_operators(spool_objects())
-        entries: list[ObjectEntry] = []
-        for kind, namespace, name, has_node_port, record in spooled:
-            obj = json.loads(spool.get(record)) if apply_order.can_be_operator(kind) else {}
-            entries.append(
-                ObjectEntry(
-                    kind,
-                    namespace,
-                    name,
-                    apply_order.assign_phase(kind, obj, operators),
-                    has_node_port=has_node_port,
-                    record=record,
-                )
-            )
-        yield SpooledObjects(entries, spool)
+        for index, entry in enumerate(entries):
+            entries[index] = relations.resolve(entry)
+            if apply_order.can_be_operator(entry.kind):
+                phase = apply_order.assign_phase(entry.kind, json.loads(spool.get(entry.record)), operators)
+                entries[index] = replace(entries[index], phase=phase)
+        skipped = [entry for entry in entries if entry.skipped_by]
+        yield SpooledObjects([entry for entry in entries if not entry.skipped_by], skipped, spool, renamed)
+
+
+def _spool_object(kind: Resource, obj: Object, spool: Spool) -> ObjectEntry:
+    namespace, name = _require_name(kind, obj)
+    stored = obj
+    if kind.kind not in {"Service", "Pod"}:  # managed fields are bulky, and only ``was_chosen`` needs them
+        stored = {**obj, "metadata": {**obj["metadata"], "managedFields": None}}
+    try:
+        record = spool.put(_serialize(stored))
+    except OSError as error:
+        raise RestoreFailed(
+            f"cannot buffer the objects to restore: {error.strerror}", "free up space in the temporary directory"
+        ) from error
+    return ObjectEntry(
+        kind=kind,
+        namespace=namespace,
+        name=name,
+        phase=apply_order.assign_phase(kind, obj, apply_order.OperatorMatcher()),
+        record=record,
+        skipped_by=restorable.skip_reason(obj, kind),
+        owned=bool(obj["metadata"].get("ownerReferences")),
+        edited=was_edited(obj),
+        has_chosen_address=kind.kind == "Service"
+        and any(restorable.was_chosen(obj, field) for field in ("clusterIP", "nodePort", "healthCheckNodePort")),
+    )
+
+
+class _Relations:
+    """Decisions that depend on a second object."""
+
+    def __init__(self) -> None:
+        self._objects: dict[tuple[str, str, str], Object] = {}
+        self._skipped: set[tuple[str, str, str]] = set()
+
+    def add(self, entry: ObjectEntry, obj: Object) -> None:
+        if not entry.kind.group and entry.kind.kind in _RELATED_KINDS:
+            key = entry.kind.kind, entry.namespace, entry.name
+            self._objects[key] = obj
+            if entry.skipped_by:
+                self._skipped.add(key)
+
+    def resolve(self, entry: ObjectEntry) -> ObjectEntry:
+        if ("Namespace", "", entry.namespace) in self._skipped:
+            return replace(entry, skipped_by=entry.skipped_by or SkipRule.BEING_DELETED)
+        obj = self._objects.get((entry.kind.kind, entry.namespace, entry.name), {})
+        match entry.kind.group, entry.kind.kind:
+            case "", "PersistentVolumeClaim":
+                volume = "PersistentVolume", "", fields.text(obj, "spec", "volumeName")
+                waiting = fields.text(obj, "status", "phase") == "Pending"
+                return replace(entry, unbound=volume in self._skipped or not (waiting or volume in self._objects))
+            case "", "PersistentVolume" if restorable.provisioner(obj) and not entry.skipped_by:
+                # CloudNativePG creates a claim of the same name, and expects an empty volume.
+                namespace, name = (fields.text(obj, "spec", "claimRef", key) for key in ("namespace", "name"))
+                if ("PersistentVolumeClaim", namespace, name) in self._skipped:
+                    return replace(entry, skipped_by=SkipRule.UNCLAIMED_VOLUME)
+            case "", "Endpoints" if entry.skipped_by == SkipRule.OWNER_GENERATED:
+                # They keep the controller's label after the user has removed the Service's selector.
+                key = "Service", entry.namespace, entry.name
+                service = None if key in self._skipped else self._objects.get(key)
+                if service and not fields.at(service, "spec", "selector"):
+                    return replace(entry, skipped_by="")
+        return entry
 
 
 def _require_name(kind: Resource, obj: Object) -> tuple[str, str]:
@@ -124,14 +218,6 @@ def _require_name(kind: Resource, obj: Object) -> tuple[str, str]:
     if not isinstance(name, str) or not isinstance(namespace, str):
         raise VerificationFailed(f"the manifest export contains an object without a name: {kind.plural}")
     return namespace, name
-
-
-def _has_node_port(kind: Resource, obj: Object) -> bool:
-    if (kind.group, kind.plural) != ("", "services"):
-        return False
-    spec = obj.get("spec")
-    ports: Any = spec.get("ports") if isinstance(spec, dict) else None
-    return isinstance(ports, list) and any(isinstance(port, dict) and "nodePort" in port for port in ports)
 
 
 def _serialize(obj: Object) -> bytes:
@@ -189,10 +275,10 @@ def select_objects(objects: Iterable[TypedObject], selectors: Sequence[ObjectSel
     suggestions: dict[ObjectSelector, list[str]] = {selector: [] for selector in selectors}
     for kind, obj in objects:
         matching = [selector for selector in selectors if selector.matches(kind, obj)]
-        for selector in matching:
+        for selector in matching if not restorable.skip_reason(obj, kind) else ():
             kinds[selector].add(kind)
         for selector in selectors:
-            if not kinds[selector]:
+            if not kinds[selector] and selector not in matching:
                 suggestions[selector] += _suggest(selector, kind, obj)
         if matching:
             yield kind, obj

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube import fields
@@ -13,9 +14,11 @@ from drkit.cluster.patches import apply as patches_apply
 from drkit.cluster.patches.apply import select_drifted
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
-from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
+from drkit.common.redaction import mask
 from drkit.common.text_format import join_truncated
-from drkit.points.archive_reader import ChecksumReader, open_checked
+from drkit.points import partial_manifests
+from drkit.points.archive_reader import open_checked
 from drkit.providers import naming
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_recreate
@@ -25,11 +28,10 @@ from drkit.restore.engine.step_details import PendingDataDetails, PostgresDetail
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
-from drkit.restore.objects import owners, readiness
-from drkit.restore.objects.apply import apply
+from drkit.restore.objects import object_report, owners, readiness
+from drkit.restore.objects.apply import ObjectsRefused, apply
 from drkit.restore.objects.object_selection import SOURCE, gather, parse_selector, select_objects
 from drkit.restore.objects.object_verification import verify_objects
-from drkit.restore.objects.owners import Dependent
 from drkit.restore.objects.rehearsal_isolation import (
     RehearsalFilter,
     create_namespaces,
@@ -59,8 +61,8 @@ if TYPE_CHECKING:
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
     from drkit.restore.nodes.cluster_api import AdminApi
-    from drkit.restore.objects.apply import Transform
-    from drkit.restore.objects.object_selection import SpooledObjects
+    from drkit.restore.objects.apply import ApplySummary, Transform
+    from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
     from drkit.restore.objects.object_verification import ObjectVerification
     from drkit.restore.request import RestoreRequest
     from drkit.restore.servers.server_access import TargetMachines
@@ -75,6 +77,7 @@ _OWNERS_SECONDS = 20.0
 """How long a running operator may take to generate an object that owns a restored one."""
 _POLL_SECONDS = 2.0
 _MAX_LISTED = 20
+_REFUSED = "refused_objects"
 
 MANIFESTS_SOURCE = "manifests"
 _CNPG_GROUP = "postgresql.cnpg.io"
@@ -103,7 +106,8 @@ class BackedUpObjects:
         self._lock = threading.Lock()
         self._loaded: SpooledObjects | None = None
         self._rehearsal_filter: RehearsalFilter | None = None
-        self._dependents: dict[tuple[Resource, str, str], Dependent] = {}
+        self.warnings: list[str] = []
+        """Names the kinds that come from older exports. Valid after ``load``."""
 
     @property
     def source(self) -> SourceEntry:
@@ -119,37 +123,30 @@ class BackedUpObjects:
         """
         with self._lock:
             if self._loaded is None:
-                source = self.source
-                with open_checked(self._vaults[source.vault], source) as reader:
-                    loaded = self._stack.enter_context(gather(self._read_selected(reader)))
-                    while reader.read(_BLOCK_BYTES):
-                        pass
-                self._loaded = loaded
+                self._loaded = self._stack.enter_context(
+                    gather(self._read_selected(), renamed=self.namespaces.values())
+                )
             return self._loaded
 
-    def _read_selected(self, reader: ChecksumReader) -> Iterator[TypedObject]:
-        objects = read_export.restorable_objects(
-            self._record_owners(read_export.read_raw_objects(reader.read, self.source.details))
-        )
-        selected = select_objects(objects, self._selectors) if self._selectors else objects
-        return rename_in_objects(selected, self.namespaces) if self.namespaces else selected
+    def _read_all(self) -> Iterator[TypedObject]:
+        source = self.source
+        with open_checked(self._vaults[source.vault], source) as reader:
+            yield from read_export.read_raw_objects(reader.read, source.details)
+            while reader.read(_BLOCK_BYTES):
+                pass
+        yield from partial_manifests.earlier_objects(self._vaults, source, self.warnings.append)
 
-    def _record_owners(self, objects: Iterable[TypedObject]) -> Iterator[TypedObject]:
-        for kind, obj in objects:
-            references = fields.items(obj, "metadata", "ownerReferences")
-            old, name = fields.namespace(obj), fields.name(obj)
-            namespace = self.namespaces.get(old, old)
-            replaced = old == namespace and old in self.namespaces.values()
-            if references and not replaced and not restorable.skip_reason(obj, kind):
-                self._dependents[kind, namespace, name] = Dependent(
-                    kind=kind, namespace=namespace, name=name, references=references, renamed=namespace != old
-                )
-            yield kind, obj
-
-    def dependents(self) -> list[Dependent]:
-        """Return the selected objects that had owner references."""
-        keys = [(entry.kind, entry.namespace, entry.name) for entry in self.load().entries]
-        return [self._dependents[key] for key in keys if key in self._dependents]
+    def _read_selected(self) -> Iterator[TypedObject]:
+        objects = self._read_all()
+        if self._selectors:
+            # A provisioned volume may have been deleted since, or be in use elsewhere, so the user has to name it.
+            named = {selector.name for selector in self._selectors}
+            objects = (
+                (kind, obj)
+                for kind, obj in select_objects(objects, self._selectors)
+                if kind.namespaced or not restorable.provisioner(obj) or fields.name(obj) in named
+            )
+        return rename_in_objects(objects, self.namespaces) if self.namespaces else objects
 
     def of_kinds(self, *kinds: Resource) -> list[Object]:
         loaded, resources = self.load(), {(kind.group, kind.plural) for kind in kinds}
@@ -190,19 +187,12 @@ class BackedUpObjects:
         """
         with self._lock:
             if self._rehearsal_filter is None:
-                source = self.source
-                with open_checked(self._vaults[source.vault], source) as reader:
-                    objects = read_export.restorable_objects(read_export.read_raw_objects(reader.read, source.details))
-                    jobs = (item for item in objects if item[1].get("kind") in {"CronJob", "Job"})
-                    renamed = rename_in_objects(jobs, self.namespaces) if self.namespaces else jobs
-                    object_filter = RehearsalFilter(
-                        find_backup_secrets(obj for _, obj in renamed),
-                        in_live_cluster=bool(self.namespaces),
-                        provider_labels=tuple(provider_labels.items()),
-                    )
-                    while reader.read(_BLOCK_BYTES):
-                        pass
-                self._rehearsal_filter = object_filter
+                jobs = (item for item in self._read_all() if item[1].get("kind") in {"CronJob", "Job"})
+                self._rehearsal_filter = RehearsalFilter(
+                    find_backup_secrets(obj for _, obj in rename_in_objects(jobs, self.namespaces)),
+                    in_live_cluster=bool(self.namespaces),
+                    provider_labels=tuple(provider_labels.items()),
+                )
             return self._rehearsal_filter
 
     def old_namespace_warnings(self) -> list[str]:
@@ -249,14 +239,32 @@ class ObjectSteps:
             transform = NamespaceLabelTransform(labels, admit)
         for message in self._backup.old_namespace_warnings()[:_MAX_LISTED]:
             call.warn(message)
-        result = apply(api, self._backup.load(), transform)
-        # Early, before operators find their Secrets unowned. Later steps report the owners that are still missing.
-        owners.restore_owner_references(api, self._dependents(cnpg_owned=False), seconds=0)
-        for note in result.taken_over:
-            call.note(f"{note.name}: took over field ownership: {note.why}")
-        for note in result.replaced:
-            call.note(f"{note.name}: recreated: {note.why}")
-        return {"applied": result.applied, "equal": result.equal, "left_out": result.left_out, "left": len(result.left)}
+        objects = self._backup.load()
+        result, refused = _try_apply(api, objects, transform, in_use=not self._fresh, defer_limits=self._fresh)
+        for message in self._backup.warnings:
+            call.warn(message)
+        object_report.report_applied(call, objects, result)
+        if self._fresh:
+            object_report.report_unreadable(call, self._backup.source)
+        else:  # a partial restore has no verification step
+            # Owners have had no time to generate their objects.
+            comparison = verify_objects(api, replace(objects, skipped=()), None, transform)
+            object_report.report_comparison(call, self._context.plan, objects, comparison, refused)
+        counts = {"applied": result.applied, "equal": result.equal, "left_out": result.left_out}
+        return {**counts, "left": len(result.left), _REFUSED: [entry.selector for entry in refused]}
+
+    def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
+        """Apply the limits, and retry refused objects now that operators and aggregated APIs run."""
+        objects = self._backup.load()
+        refused = {selector for result in call.results.values() for selector in result.get(_REFUSED, ())}
+        entries = [
+            entry
+            for entry in objects.entries
+            if entry.phase is ApplyPhase.LIMITS or (refused and refused & {entry.selector, mask(entry.selector)})
+        ]
+        if not entries:
+            return {}
+        return _try_apply(api, replace(objects, entries=entries), self._admission_filter(call), in_use=True)[1]
 
     def _admission_filter(self, call: StepCall) -> Transform:
         """Return the rehearsal filter, or the identity function for a real restore."""
@@ -291,7 +299,7 @@ class ObjectSteps:
     def _dependents(self, *, cnpg_owned: bool) -> list[owners.Dependent]:
         return [
             dependent
-            for dependent in self._backup.dependents()
+            for dependent in self._backup.load().dependents()
             if dependent.has_owner(stale_objects.CLUSTERS) == cnpg_owned
         ]
 
@@ -307,41 +315,31 @@ class ObjectSteps:
         elif self._fresh:
             dependents = self._dependents(cnpg_owned=True)
         else:
-            dependents = self._backup.dependents()  # a partial restore has no later step
+            dependents = self._backup.load().dependents()  # a partial restore has no later step
         _restore_owners(api, dependents, call)
 
     def _patch(self, call: StepCall) -> dict[str, Any]:
         return {"patched": reapply_patches(self._admin_api.api(call), self._context.config.patches)}
 
     def _verify(self, call: StepCall) -> dict[str, Any]:
-        """Check that all nodes are ready and no object is missing, and warn about differences.
+        """Check that all nodes are ready, name the objects that are missing, and warn about differences.
 
         An operator that is not ready only causes a warning: the data is restored, and health URLs are checked later.
-
-        Raises:
-            VerificationFailed: an object is missing.
         """
         api = self._admin_api.api(call)
         names = [self._machines.machine(name, call).name for name in self._machines.planned]
         cluster_api.wait_for_nodes(api, names, NODE_READY_SECONDS)
-        comparison = self._compare_until_complete(api, call)
-        missing = [f"{result.kind} {name}" for result in comparison.kinds for name in result.missing]
-        if missing:
-            raise VerificationFailed(
-                f"backed-up objects are missing: {join_truncated(missing, _MAX_LISTED)}",
-                "apply them manually (drkit restore --only manifests --into DIR), then continue with --resume",
-            )
-        different = [
-            f"{result.kind} {change.namespace}/{change.name}"
-            for result in comparison.kinds
-            for change in result.different
-        ]
-        if different:
-            call.warn(f"objects differ from the backup: {join_truncated(different, _MAX_LISTED)}")
-        counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
         operators = self._wait_for_operators(api, call)
+        refused = self._apply_remaining(api, call) if self._fresh else {}
         if self._fresh:
             _restore_owners(api, self._dependents(cnpg_owned=False), call)
+        objects, admit = self._backup.load(), self._admission_filter(call)
+        if not self._fresh:  # kinds from an older export say nothing about the snapshot
+            kinds = set(read_export.exported_kinds(self._backup.source.details).values())
+            objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
+        comparison = self._compare(api, objects, lambda obj: self._comparable(obj, admit), refused)
+        object_report.report_comparison(call, self._context.plan, objects, comparison, refused)
+        counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
         return {"equal": comparison.equal, "nodes": names, "objects": counts, "operators": operators}
 
     def _wait_for_operators(self, api: KubeApi, call: StepCall) -> list[str]:
@@ -352,13 +350,16 @@ class ObjectSteps:
             call.warn(f"{entry}: {reason}, after {_OPERATORS_SECONDS:.0f} s of waiting")
         return sorted(str(entry) for entry in entries if entry not in unready)
 
-    def _compare_until_complete(self, api: KubeApi, call: StepCall) -> ObjectVerification:
-        objects, started = self._backup.load(), time.monotonic()
-        unmodified = not self._backup.namespaces and not self._context.plan.request.expires
-        details, admit = self._backup.source.details if unmodified else None, self._admission_filter(call)
+    def _compare(
+        self, api: KubeApi, objects: SpooledObjects, transform: Transform, refused: Collection[ObjectEntry]
+    ) -> ObjectVerification:
+        """Compare until only refused objects are missing, or the time is up."""
+        deadline = time.monotonic() + _COMPLETE_SECONDS
         while True:
-            comparison = verify_objects(api, objects, details, lambda obj: self._comparable(obj, admit))
-            if comparison.complete or time.monotonic() - started > _COMPLETE_SECONDS:
+            comparison = verify_objects(api, objects, None, transform)
+            if time.monotonic() > deadline or all(
+                entry in refused for entry in object_report.find_missing(objects, comparison)
+            ):
                 return comparison
             process.pause(_POLL_SECONDS)
 
@@ -394,6 +395,15 @@ class NamespaceLabelTransform:
             return admitted
         metadata = admitted["metadata"]
         return {**admitted, "metadata": {**metadata, "labels": {**(metadata.get("labels") or {}), **self._labels}}}
+
+
+def _try_apply(
+    api: KubeApi, objects: SpooledObjects, transform: Transform, *, in_use: bool, defer_limits: bool = False
+) -> tuple[ApplySummary, Mapping[ObjectEntry, str]]:
+    try:
+        return apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits), {}
+    except ObjectsRefused as error:
+        return error.summary, error.refused
 
 
 def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: StepCall) -> None:

@@ -1,36 +1,39 @@
-"""Verify a cluster's objects against a recovery point, kind by kind.
+"""Compare a cluster with the raw export, kind by kind.
 
-Missing and changed objects are reported, and cluster-managed ones are listed separately. Extra objects are listed but
-are not errors, since a new cluster creates objects of its own.
+Every exported object and field that differs is either explained by a named rule or reported. Extra objects are listed
+but are not errors, since a new cluster creates objects of its own.
 """
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass
+from collections import Counter
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster.kube import fields
 from drkit.cluster.manifests import list_objects, object_diff, read_export
-from drkit.cluster.manifests.list_objects import Spool
-from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fields
+from drkit.cluster.manifests.restorable import SKIPPED_KINDS, SkipRule, skip_reason
 from drkit.common.errors import KubeRefused
 from drkit.restore.objects import cluster_managed, readiness
-from drkit.restore.objects.apply_object import object_digest, with_type_meta
+from drkit.restore.objects.apply_object import with_type_meta
+from drkit.restore.objects.difference_rules import CLUSTER_MANAGED, REQUESTED, ObjectPair, explain_difference
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.cluster.manifests.list_objects import KindListing
-    from drkit.cluster.manifests.object_diff import ObjectChange
+    from drkit.cluster.manifests.object_diff import FieldChange, ObjectChange
     from drkit.restore.objects.apply import Transform
     from drkit.restore.objects.cluster_managed import K3sComponents
     from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
 
-    Key = tuple[str, str]
 
-
-_NOT_FOUND: Final = 404
+_SHORT_LIVED_KINDS: Final = frozenset(
+    {"Pod", "ReplicaSet", "ControllerRevision", "Job", "EndpointSlice", "PersistentVolumeClaim", "Secret"}
+    | {"CertificateRequest", "Order", "Challenge"}
+)
+"""Owners create these on demand and under new names. Any other generated object must come back under its name."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +46,8 @@ class KindVerification:
         left_out: how many of those were excluded.
         found: how many of those exist in the cluster.
         kept: cluster-managed objects that are missing or differ.
+        omitted: objects that were skipped and that nothing has replaced, each with the reason.
+        explained: the number of objects to which each rule applied.
     """
 
     kind: str
@@ -53,6 +58,8 @@ class KindVerification:
     different: tuple[ObjectChange, ...] = ()
     kept: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = ()
+    explained: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -68,97 +75,11 @@ class ObjectVerification:
 
     @property
     def equal(self) -> bool:
-        """Whether nothing is missing or different."""
-        return self.complete and not any(kind.different for kind in self.kinds)
+        """Whether a rule explains every difference."""
+        return self.complete and not any(kind.different or kind.omitted for kind in self.kinds)
 
     def as_json(self) -> dict[str, Any]:
         return {"complete": self.complete, "equal": self.equal, "kinds": [asdict(kind) for kind in self.kinds]}
-
-
-@dataclass(frozen=True)
-class DesiredObjects:
-    """The backed-up objects of one kind. ``load`` returns ``None`` for an excluded object."""
-
-    names: Iterable[Key]
-    load: Callable[[Key], Object | None]
-
-
-def verify_kind(
-    kind: Resource, desired: DesiredObjects, live: Iterable[Object], components: K3sComponents, *, with_extra: bool
-) -> KindVerification:
-    """Compare the desired and live objects of one kind.
-
-    Args:
-        live: raw objects from the API, consumed once.
-        with_extra: also list objects that are not in the backup. Useful only after a full restore.
-    """
-    digests: dict[Key, bytes] = {}
-    left_out = 0
-    for key in desired.names:
-        obj = desired.load(key)
-        if obj is None:
-            left_out += 1
-        else:
-            digests[key] = _digest_without_version(obj)
-    sealed = left_out + len(digests)
-    different: list[ObjectChange] = []
-    managed: list[str] = []
-    extra: list[str] = []
-    found = 0
-    for item in live:
-        obj = with_type_meta(item, kind)
-        key = _key(obj)
-        expected = digests.pop(key, None)
-        if expected is None:
-            extra += [] if skip_reason(obj, kind) or not with_extra else [_format_key(key)]
-            continue
-        found += 1
-        change = (
-            None
-            if expected == _digest_without_version(strip_generated_fields(obj))
-            else _diff_object(kind, desired, key, obj)
-        )
-        if change is not None and cluster_managed.managed_reason(kind, _load_desired(desired, key), obj, components):
-            managed.append(_format_key(key))
-        elif change is not None:
-            different.append(change)
-    missing = {
-        key: bool(cluster_managed.managed_reason(kind, _load_desired(desired, key), None, components))
-        for key in digests
-    }
-    managed += [_format_key(key) for key, is_managed in missing.items() if is_managed]
-    return KindVerification(
-        list_objects.kind_directory(kind),
-        sealed,
-        left_out,
-        found,
-        tuple(sorted(_format_key(key) for key, is_managed in missing.items() if not is_managed)),
-        tuple(sorted(different, key=lambda entry: (entry.namespace, entry.name))),
-        tuple(sorted(managed)),
-        tuple(sorted(extra)),
-    )
-
-
-def _load_desired(desired: DesiredObjects, key: Key) -> Object:
-    return desired.load(key) or {}
-
-
-def _diff_object(kind: Resource, desired: DesiredObjects, key: Key, live: Object) -> ObjectChange | None:
-    changes = object_diff.diff_objects([(kind, _load_desired(desired, key))], [(kind, strip_generated_fields(live))])
-    return changes[0] if changes else None
-
-
-def _digest_without_version(obj: Object) -> bytes:
-    return object_digest({name: value for name, value in obj.items() if name != "apiVersion"})
-
-
-def _key(obj: Mapping[str, Any]) -> Key:
-    metadata = obj["metadata"]
-    return str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
-
-
-def _format_key(key: Key) -> str:
-    return "/".join(part for part in key if part)
 
 
 def verify_objects(
@@ -167,9 +88,7 @@ def verify_objects(
     details: Mapping[str, Any] | None = None,
     transform: Transform = lambda obj: obj,
 ) -> ObjectVerification:
-    """Compare the cluster with the backed-up objects.
-
-    A kind whose count and digest match the descriptor is equal. Other kinds are compared object by object.
+    """Compare the cluster with the raw objects. Those of a kind that cannot be listed count as missing.
 
     Args:
         details: the descriptor's details, given only for a full restore. Extra objects are then listed.
@@ -181,51 +100,143 @@ def verify_objects(
     entries: dict[Resource, list[ObjectEntry]] = {
         kind: [] for kind in (read_export.exported_kinds(details).values() if details else ())
     }
-    for entry in expected.entries:
+    for entry in (*expected.entries, *expected.skipped):
         entries.setdefault(entry.kind, []).append(entry)
     served = {(resource.group, resource.plural): resource for resource in api.discover().resources}
-    components = readiness.read_k3s_components(api)
-    results: list[KindVerification] = []
-    for kind, kind_entries in sorted(entries.items(), key=lambda item: (item[0].group, item[0].plural)):
-        with Spool() as spool:
-            live = _list_live(api, kind, served.get((kind.group, kind.plural)), spool)
-            if (
-                details
-                and live is not None
-                and _matches_descriptor(live, details["kinds"].get(list_objects.kind_directory(kind)))
-            ):
-                results.append(
-                    KindVerification(list_objects.kind_directory(kind), len(kind_entries), found=len(kind_entries))
-                )
-                continue
-            desired, objects = _desired_objects(expected, kind_entries, transform), _live_objects(live, spool)
-            results.append(verify_kind(kind, desired, objects, components, with_extra=bool(details)))
-    return ObjectVerification(tuple(result for result in results if result.sealed or result.extra))
+    comparison = ObjectComparison(expected, transform, readiness.read_k3s_components(api), with_extra=bool(details))
+    results = []
+    for kind in sorted(entries, key=lambda kind: (kind.group, kind.plural)):
+        key = kind.group, kind.plural
+        for version in dict.fromkeys((kind, served[key])) if key in served and key not in SKIPPED_KINDS else ():
+            with suppress(KubeRefused):
+                live = (obj for page in api.pages(version.path) for obj in page["items"])
+                results.append(comparison.compare(kind, entries[kind], live))
+                break
+        else:
+            results.append(comparison.compare(kind, entries[kind], ()))
+    return ObjectVerification(tuple(result for result in results if result != KindVerification(result.kind, 0)))
 
 
-def _list_live(api: KubeApi, kind: Resource, served: Resource | None, spool: Spool) -> KindListing | None:
-    """List a kind in its backed-up version, else in the served version. Return ``None`` if neither exists."""
-    for candidate in dict.fromkeys((kind, served)):
-        if candidate is not None:
-            try:
-                return list_objects.list_kind(api, candidate, spool, lambda: None)
-            except KubeRefused as error:
-                if error.status != _NOT_FOUND:
-                    raise
-    return None
+@dataclass
+class _Findings:
+    found: int = 0
+    left_out: int = 0
+    missing: list[str] = field(default_factory=list)
+    different: list[ObjectChange] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    omitted: list[str] = field(default_factory=list)
+    explained: Counter[str] = field(default_factory=Counter)
 
 
-def _matches_descriptor(live: KindListing, recorded: Mapping[str, Any] | None) -> bool:
-    return recorded is not None and (live.objects, live.digest) == (recorded["objects"], recorded["digest"])
+class ObjectComparison:
+    """Compares spooled objects with live ones. ``with_extra`` also lists objects that are not in the backup."""
+
+    def __init__(
+        self, objects: SpooledObjects, transform: Transform, components: K3sComponents, *, with_extra: bool
+    ) -> None:
+        self._objects, self._transform, self._components, self._with_extra = objects, transform, components, with_extra
+        self._lost_volumes = {entry.name for entry in objects.skipped if entry.skipped_by == SkipRule.LOST_VOLUME}
+
+    def compare(self, kind: Resource, entries: Sequence[ObjectEntry], live: Iterable[Object]) -> KindVerification:
+        """Compare all entries of one kind, skipped ones included, with the items that the API lists."""
+        remaining = {(entry.namespace, entry.name): entry for entry in entries}
+        findings, extra = _Findings(), []
+        for item in live:
+            obj, key = with_type_meta(item, kind), (fields.namespace(item), fields.name(item))
+            if key in remaining:
+                self._check(remaining.pop(key), obj, findings)
+            elif self._with_extra and not skip_reason(obj, kind):
+                extra.append(qualified_name(*key))
+        for entry in remaining.values():
+            self._check(entry, None, findings)
+        return KindVerification(
+            kind=list_objects.kind_directory(kind),
+            sealed=sum(not entry.skipped_by for entry in entries),
+            left_out=findings.left_out,
+            found=findings.found,
+            missing=tuple(findings.missing),
+            different=tuple(findings.different),
+            kept=tuple(findings.kept),
+            extra=tuple(extra),
+            omitted=tuple(findings.omitted),
+            explained=dict(findings.explained),
+        )
+
+    def _check(self, entry: ObjectEntry, live: Object | None, findings: _Findings) -> None:
+        name = qualified_name(entry.namespace, entry.name)
+        if entry.skipped_by:
+            if live is None and (reason := self._describe_omission(entry)):
+                findings.omitted.append(f"{name} ({reason})")
+            else:
+                findings.explained[str(entry.skipped_by)] += 1
+            return
+        requested = self._transform(self._objects.load(entry))
+        if requested is None:
+            findings.left_out += 1
+            findings.explained[REQUESTED] += 1
+            return
+        change = None
+        if live is not None:
+            findings.found += 1
+            change = self._unexplained(entry, requested, live, findings)
+            if change is None:
+                return
+        # What the user changed in an object of k3s is not restored, so it is reported.
+        if not (change and entry.edited) and cluster_managed.managed_reason(
+            entry.kind, requested, live, self._components
+        ):
+            findings.kept.append(name)
+            findings.explained[CLUSTER_MANAGED] += 1
+        elif change is None:
+            findings.missing.append(name)
+        else:
+            findings.different.append(change)
+
+    def _describe_omission(self, entry: ObjectEntry) -> str:
+        """Return what the user needs to know about a skipped object that the cluster does not have, if anything."""
+        match entry.skipped_by:
+            case SkipRule.BEING_DELETED:
+                return "it was being deleted"
+            case SkipRule.OWNER_GENERATED if entry.kind.kind not in _SHORT_LIVED_KINDS:
+                return "its owner has not recreated it"
+            case SkipRule.LOST_VOLUME | SkipRule.UNCLAIMED_VOLUME:
+                handle = fields.text(self._objects.load_raw(entry), "spec", "csi", "volumeHandle")
+                if handle or entry.skipped_by == SkipRule.UNCLAIMED_VOLUME:
+                    return f"its claim gets a new volume; the old one is {handle or entry.name}"
+        return ""
+
+    def _unexplained(
+        self, entry: ObjectEntry, requested: Object, live: Object, findings: _Findings
+    ) -> ObjectChange | None:
+        kind = entry.kind
+        pair = ObjectPair(kind, self._objects.load_raw(entry), live, self._lost_volumes)
+        changes = _changed_fields(kind, pair.old, live)
+        rules = {change.path: explain_difference(pair, change.path) for change in changes}
+        if not all(rules.values()):
+            unmet = {
+                change.path for change in _changed_fields(kind, requested, live) if change.change != object_diff.ADDED
+            }
+            for change in _changed_fields(kind, self._objects.load(entry), requested):
+                if change.path not in unmet:
+                    rules[change.path] = REQUESTED
+        findings.explained.update(set(rules.values()) - {""})
+        unexplained = tuple(change for change in changes if not rules[change.path])
+        if not unexplained:
+            return None
+        return object_diff.ObjectChange(
+            list_objects.kind_directory(kind), entry.namespace, entry.name, object_diff.CHANGED, unexplained
+        )
 
 
-def _desired_objects(objects: SpooledObjects, entries: list[ObjectEntry], transform: Transform) -> DesiredObjects:
-    by_name = {(entry.namespace, entry.name): entry for entry in entries}
-    return DesiredObjects(tuple(by_name), lambda key: transform(objects.load(by_name[key])))
+def _changed_fields(kind: Resource, old: Object, new: Object) -> tuple[FieldChange, ...]:
+    def normalized(obj: Object) -> list[tuple[Resource, Object]]:
+        metadata = {key: value for key, value in obj["metadata"].items() if value and key != "managedFields"}
+        return [(kind, {**obj, "metadata": metadata})]
+
+    changes = object_diff.diff_objects(normalized(old), normalized(new))
+    return changes[0].fields if changes else ()
 
 
-def _live_objects(live: KindListing | None, spool: Spool) -> Iterator[Object]:
-    for record in live.raw if live is not None else ():
-        for line in spool.get(record).split(b"\n"):
-            if line:
-                yield json.loads(line)
+def qualified_name(namespace: str, name: str) -> str:
+    """Return ``NAMESPACE/NAME``, or ``NAME`` for a cluster-scoped object."""
+    return f"{namespace}/{name}" if namespace else name

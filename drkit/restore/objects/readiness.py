@@ -99,6 +99,18 @@ def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: fl
     return {}
 
 
+def wait_for_pods(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
+    """Wait at most ``seconds`` until the Deployments and StatefulSets of the namespaces have created their pods."""
+    backoff = PollBackoff(seconds)
+    for namespace in namespaces:
+        while not backoff.has_expired() and any(
+            _number(_mapping(obj, "status"), "replicas") < _number(_mapping(obj, "spec"), "replicas")
+            for plural in ("deployments", "statefulsets")
+            for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
+        ):
+            backoff.wait()
+
+
 def _not_ready(obj: Object | None) -> str:
     reason = "it no longer exists" if obj is None else unready_reason(obj)
     return f"operator is not ready: {reason}" if reason else ""

@@ -7,7 +7,8 @@ A rehearsal must not run scheduled jobs, request certificates, write to backups 
 - The Secrets of drkit's own jobs, which unlock the vault, and CloudNativePG's backup settings are dropped.
 - Controllers that change DNS or servers, and GitOps controllers, are dropped.
 - Hetzner's cloud controller runs with load balancers and routes disabled.
-- Static volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
+- Custom resources get no status, because it may identify external resources of the live cluster.
+- Volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
 - Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
 - Inside the live cluster, ingresses and routes are dropped, and LoadBalancer Services become ClusterIP.
 """
@@ -25,6 +26,7 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import APPLICATION, get_if_exists
+from drkit.cluster.manifests.restorable import unbind_claim
 from drkit.common import safe_yaml
 from drkit.common.errors import TargetNotEmpty
 from drkit.providers.provider import REMOVED, ResourceResult
@@ -106,6 +108,7 @@ class RehearsalFilter:
         group, kind = str(obj.get("apiVersion", "")).rpartition("/")[0], obj.get("kind")
         if self._is_excluded(group, kind, obj):
             return None
+        obj = unbind_claim({key: value for key, value in obj.items() if key != "status"})
         if group == "batch" and kind == "CronJob":
             return _with_spec(obj, {**_spec(obj), "suspend": True})
         if group == _CNPG and kind == "Cluster":

@@ -12,6 +12,8 @@ import binascii
 import re
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster.kube import fields
+from drkit.cluster.manifests import restorable
 from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
@@ -63,9 +65,16 @@ def parse_namespace_map(pairs: Sequence[str]) -> dict[str, str]:
 
 
 def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> Iterator[TypedObject]:
-    """Yield all objects with their namespaces renamed."""
+    """Yield all objects with their namespaces renamed. A copy never gets the original's volume or status."""
     for kind, obj in objects:
-        yield kind, rename_in_object(obj, names)
+        if kind.kind == "PersistentVolume" and fields.text(obj, "spec", "claimRef", "namespace") in names:
+            continue
+        renamed = rename_in_object(obj, names)
+        if fields.namespace(obj) in names:
+            renamed = restorable.unbind_claim(renamed)
+            if not restorable.is_status_rebuilt(kind):
+                renamed.pop("status", None)  # it may identify an external resource of the original
+        yield kind, renamed
 
 
 def rename_in_object(obj: Object, names: NamespaceMap) -> Object:

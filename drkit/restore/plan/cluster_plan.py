@@ -353,7 +353,7 @@ class _StepBuilder:
         if spec.patches:
             self._add(PATCHES, "apply the declared patches again", (resumed,))
         if spec.manifests is not None:
-            title = "compare object counts with the backup; check that nodes and operators are ready"
+            title = "compare all objects with the backup; check that nodes and operators are ready"
             details = StepDetails(source=spec.manifests.source, size=spec.manifests.size)
             self._add(OBJECTS, title, (resumed,), details=details)
         serving, via = (resumed,), ""

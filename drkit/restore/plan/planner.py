@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.config.sections import DATABASES
-from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.points import removed_sources
+from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
+from drkit.points import partial_manifests, removed_sources
 from drkit.points.archive_reader import TOPOLOGY, read_topology
 from drkit.points.catalog import open_descriptor
 from drkit.points.missing_archives import missing_point_warnings
@@ -114,8 +114,27 @@ class RestorePlanner:
     def all_copies(self, chosen: Iterable[SelectedSource]) -> list[SourceEntry]:
         """Return all copies of these sources, available or not."""
         return [
-            entry for choice in chosen for entry in self._descriptor(choice).sources if entry.name == choice.source.name
+            self._completed(entry, choice)
+            for choice in chosen
+            for entry in self._descriptor(choice).sources
+            if entry.name == choice.source.name
         ]
+
+    def _completed(self, entry: SourceEntry, choice: SelectedSource) -> SourceEntry:
+        if entry.kind != "manifests" or choice.source.ok or not entry.stored:
+            return entry
+        earlier = []
+        for older in partial_manifests.select_earlier(choice, self.catalog.points, self.vaults):
+            try:
+                copies = self._descriptor(older).sources
+            except VerificationFailed as error:
+                if (
+                    warning := f"cannot complete the manifests from {older.point.id}: {error.message}"
+                ) not in self.fallbacks:
+                    self.fallbacks.append(warning)
+                continue
+            earlier += [copy for copy in copies if (copy.name, copy.vault) == (entry.name, older.source.vault)]
+        return partial_manifests.with_earlier(entry, earlier)
 
     def load_topology(self, detailed: SourceCopies) -> dict[str, Any]:
         """Return the backed-up topology, or an empty document if there is none.

@@ -1,7 +1,8 @@
-"""Partial sources are stored and reported, but restored only if the user accepts them."""
+"""Partial sources are stored and reported, and a restore completes them from older backups."""
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -9,13 +10,17 @@ import pytest
 from drkit.backup.verify.verify_run import VerifyRun
 from drkit.cluster.manifests import read_export
 from drkit.common.clock import SystemClock
-from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.archive_reader import ChecksumReader
 from drkit.points.descriptor import PARTIAL
 from drkit.points.retention import points_to_keep
 from drkit.points.selection import select_newest, select_point
 from drkit.points.signing import load_verifier
+from drkit.restore.extract_files import extract_sources
+from drkit.restore.objects.object_steps import BackedUpObjects
+from drkit.restore.plan.planner import RestorePlanner
+from drkit.restore.request import RestoreRequest
 from tests.contract.api_server import CONFIG_MAPS, resource
 from tests.contract.cluster_site import ClusterSite, cluster_site
 
@@ -52,18 +57,33 @@ def test_partial_source_is_stored_reported_and_restorable_on_request(site: Clust
     assert names == ["a"]
 
 
-def test_selection_skips_partial_sources_with_a_warning(site: ClusterSite) -> None:
-    fault = site.api.fail("/secrets", status=403, times=1000)
-    site.backup()
-    with pytest.raises(NoSuchPoint):
-        select_newest(site.points().points)
-    fault.times = 0
-    complete = site.backup()
-    fault.times = 1000
-    site.backup()
-    selection = select_newest(site.points().points)
-    assert [choice.point.id for choice in selection.chosen] == [complete.id]
-    assert "has no complete backup of it" in selection.warnings[0]
+def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: ClusterSite, tmp_path: Path) -> None:
+    things, removed = resource("things", "Thing", "example.com"), resource("relics", "Relic", "example.com")
+    site.api.resources += [things, removed]
+
+    def back_up(name: str) -> None:
+        for kind in site.api.resources:
+            site.api.objects[kind.path] = [{"metadata": {"name": name, "namespace": "one"}}]
+        site.backup()
+
+    back_up("first")
+    site.api.resources.remove(removed)
+    site.api.fail("/secrets", status=403, times=1000)
+    back_up("second")
+    site.api.resources.remove(things)
+    site.api.stale["example.com/v1"] = "no endpoints"
+    back_up("third")
+    vaults, catalog = {"cluster": site.vault}, site.points()
+    selection = select_newest(catalog.points)
+    assert "v1/secrets" in selection.warnings[0]
+    planner = RestorePlanner(site.config, vaults, load_verifier(site.config), catalog, SystemClock().now())
+    expected = {("secrets", "first"), ("things", "second"), ("configmaps", "third")}
+    with ExitStack() as stack:
+        backup = BackedUpObjects(vaults, planner.load_details(selection.chosen), RestoreRequest(), stack)
+        assert {(entry.kind.plural, entry.name) for entry in backup.load().entries} == expected
+    assert [text.partition(": taken from")[0] for text in backup.warnings] == ["example.com/things", "core/secrets"]
+    (directory,) = extract_sources(tmp_path / "out", planner.usable_copies(selection.chosen), vaults, PlainReporter())
+    assert {(path.parent.name, path.stem) for path in directory.rglob("*.yaml")} == expected
 
 
 def test_identical_errors_are_reported_once(site: ClusterSite) -> None:

@@ -99,7 +99,7 @@ def test_stripped_files_match_the_objects_derived_from_raw_data(api: MemoryApi) 
     _add_config_maps(api, 3)
     result = export(api)
     files = [yaml.safe_load(content) for path, content in result.files.items() if path.startswith("objects/")]
-    assert [obj for _, obj in result.restorable] == files
+    assert [obj for _, obj in result.manifests] == files
 
 
 def test_export_is_reproducible(api: MemoryApi) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -22,7 +21,7 @@ def _object(api_version: str, kind: str, metadata: Mapping[str, Any] | None = No
 
 
 def _reason(group: str, plural: str, obj: Object, *verbs: str) -> str:
-    kind = Resource(group, "v1", plural, "Kind", namespaced=True, verbs=frozenset(verbs or ("list", "create")))
+    kind = Resource(group, "v1", plural, obj["kind"], namespaced=True, verbs=frozenset(verbs or ("list", "create")))
     return skip_reason(obj, kind)
 
 
@@ -51,41 +50,9 @@ def test_user_annotations_are_preserved() -> None:
     assert stripped["metadata"]["annotations"] == {"kubectl.kubernetes.io/last-applied-configuration": "{}"}
 
 
-def _service(metadata: Mapping[str, Any] | None = None, **spec: Any) -> Object:
-    ports = [
-        {"port": 80, "protocol": "TCP", "nodePort": 30080},
-        {"port": 53, "protocol": "UDP", "nodePort": 30053},
-        {"port": 443},
-    ]
-    return _object("v1", "Service", metadata, spec={"ports": ports, "clusterIP": "10.43.0.9", **spec})
-
-
-def _node_ports(obj: Object) -> list[Any]:
-    return [port.get("nodePort") for port in strip_generated_fields(obj)["spec"]["ports"]]
-
-
-def test_cluster_ips_are_stripped_unless_headless() -> None:
-    assert "clusterIP" not in strip_generated_fields(_service(clusterIPs=["10.43.0.9"]))["spec"]
-    assert "clusterIPs" not in strip_generated_fields(_service(clusterIPs=["10.43.0.9"]))["spec"]
-    headless = strip_generated_fields(_service(clusterIP="None", clusterIPs=["None"]))["spec"]
-    assert (headless["clusterIP"], headless["clusterIPs"]) == ("None", ["None"])
-
-
-def test_only_explicit_node_ports_are_preserved() -> None:
-    assert _node_ports(_service()) == [None, None, None]
-    fields: dict[str, Any] = {
-        "f:spec": {"f:ports": {'k:{"port":80,"protocol":"TCP"}': {"f:nodePort": {}, "f:port": {}}}}
-    }
-    assert _node_ports(_service({"managedFields": [{"fieldsV1": fields}]})) == [30080, None, None]
-    applied = json.dumps({"spec": {"ports": [{"port": 53, "protocol": "UDP", "nodePort": 30053}, {"port": 80}]}})
-    annotations = {"kubectl.kubernetes.io/last-applied-configuration": applied}
-    assert _node_ports(_service({"annotations": annotations})) == [None, 30053, None]
-
-
-def test_only_an_explicit_health_check_port_is_preserved() -> None:
-    assert "healthCheckNodePort" not in strip_generated_fields(_service(healthCheckNodePort=31000))["spec"]
-    managed: dict[str, Any] = {"managedFields": [{"fieldsV1": {"f:spec": {"f:healthCheckNodePort": {}}}}]}
-    assert strip_generated_fields(_service(managed, healthCheckNodePort=31000))["spec"]["healthCheckNodePort"] == 31000
+def test_addresses_and_ports_of_services_are_preserved() -> None:
+    spec = {"ports": [{"port": 80, "nodePort": 30080}], "clusterIP": "10.43.0.9", "healthCheckNodePort": 31000}
+    assert strip_generated_fields(_object("v1", "Service", spec=spec))["spec"] == spec
 
 
 def test_volume_bindings_are_stripped() -> None:
@@ -203,7 +170,7 @@ def _owned(*, controller: bool) -> dict[str, Any]:
         (
             "",
             "secrets",
-            _object("v1", "Secret", type="kubernetes.io/service-account-token"),
+            _object("v1", "Secret", type="bootstrap.kubernetes.io/token"),
             _object("v1", "Secret", _owned(controller=True), type="Opaque"),
         ),
         (
@@ -228,7 +195,7 @@ def _owned(*, controller: bool) -> dict[str, Any]:
         (
             "discovery.k8s.io",
             "endpointslices",
-            _object("v1", "EndpointSlice", _owned(controller=True)),
+            _object("v1", "EndpointSlice", {"ownerReferences": [{"kind": "Service", "controller": True}]}),
             _object("v1", "EndpointSlice", {"labels": {"endpointslice.kubernetes.io/managed-by": "me"}}),
         ),
         (

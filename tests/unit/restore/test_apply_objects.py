@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ from drkit.cluster.kube import api_errors
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
-from drkit.restore.objects.apply import apply
+from drkit.restore.objects.apply import ObjectsRefused, apply
 from drkit.restore.objects.object_selection import gather
 from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.unit.builders import NOON
@@ -94,9 +95,9 @@ def test_objects_are_fetched_individually_if_listing_fails(api: MemoryApi) -> No
 
 def test_retries_stop_after_the_timeout_and_other_objects_are_applied(api: MemoryApi) -> None:
     api.fail("configmaps/late[?]", times=100_000, status=500, body=b'{"message": "failed calling webhook"}')
-    with pytest.raises(RestoreFailed, match="ConfigMap one/late: failed calling webhook") as caught:
+    with pytest.raises(ObjectsRefused, match="ConfigMap one/late: failed calling webhook") as caught:
         run_apply(api, config_map("early"), config_map("late"), timeout=0.5)
-    assert "--resume" in caught.value.hint
+    assert caught.value.summary.applied == 1
     assert [obj["metadata"]["name"] for obj in api.objects[CONFIG_MAPS.path]] == ["early"]
 
 
@@ -145,13 +146,14 @@ def test_unavailable_aggregated_api_is_reported(api: MemoryApi) -> None:
 
 def test_services_with_explicit_node_ports_are_applied_first(api: MemoryApi) -> None:
     ports = {"any": [{"port": 80}], "asked": [{"port": 80, "nodePort": 31000}]}
+    applied = "kubectl.kubernetes.io/last-applied-configuration"
     services = [
         (
             SERVICES,
             {
                 "apiVersion": "v1",
                 "kind": "Service",
-                "metadata": {"name": name, "namespace": "one"},
+                "metadata": {"name": name, "namespace": "one", "annotations": {applied: json.dumps(service_ports)}},
                 "spec": {"ports": service_ports},
             },
         )
@@ -160,6 +162,19 @@ def test_services_with_explicit_node_ports_are_applied_first(api: MemoryApi) -> 
     run_apply(api, *services)
     patches = [request for request in api.requests if request.startswith("PATCH")]
     assert "services/asked" in patches[0]
+
+
+def test_only_webhooks_with_a_refused_backend_are_withheld(api: MemoryApi) -> None:
+    kind = resource("validatingwebhookconfigurations", "Hook", "admissionregistration.k8s.io", namespaced=False)
+    api.resources.append(kind)
+    api.fail("deployments/backend[?]", status=422)
+    hooks = [
+        (kind, {"metadata": {"name": name}, "webhooks": [{"clientConfig": {"service": {"namespace": name}}}]})
+        for name in ("one", "two")
+    ]
+    with pytest.raises(ObjectsRefused, match="Hook one: its backend may need Deployment one/backend"):
+        run_apply(api, (DEPLOYMENTS, {"metadata": {"name": "backend", "namespace": "one"}}), *hooks)
+    assert [obj["metadata"]["name"] for obj in api.objects[kind.path]] == ["two"]
 
 
 def test_nothing_is_applied_from_a_corrupt_archive(api: MemoryApi) -> None:

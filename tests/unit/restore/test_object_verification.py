@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
+from drkit.cluster.manifests import restorable
 from drkit.restore.objects.cluster_managed import K3sComponents
-from drkit.restore.objects.object_verification import DesiredObjects, KindVerification, ObjectVerification, verify_kind
-from tests.contract.api_server import CONFIG_MAPS
+from drkit.restore.objects.difference_rules import (
+    CLUSTER_MANAGED,
+    FIELD_RULES,
+    REQUESTED,
+    ObjectPair,
+    explain_difference,
+)
+from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_verification import KindVerification, ObjectComparison, ObjectVerification
+from drkit.restore.objects.rehearsal_isolation import RehearsalFilter
+from drkit.restore.objects.rename_namespace import rename_in_objects
+from tests.contract.api_server import CONFIG_MAPS, resource
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.api import Object, Resource
 
 
 def config_map(name: str, api_version: str = "v1", **data: str) -> Object:
@@ -31,15 +46,19 @@ def listed(obj: Object, **metadata: Any) -> Object:
 def compare_config_maps(
     sealed: Sequence[Object | None], live: Sequence[Object], *, with_extra: bool = True
 ) -> KindVerification:
-    by_name = {("one", obj["metadata"]["name"] if obj else "left-out"): obj for obj in sealed}
-    return verify_kind(
-        CONFIG_MAPS, DesiredObjects(tuple(by_name), by_name.__getitem__), live, K3sComponents(), with_extra=with_extra
-    )
+    with gather((CONFIG_MAPS, obj or config_map("left-out")) for obj in sealed) as objects:
+        comparison = ObjectComparison(
+            objects,
+            lambda obj: None if obj["metadata"]["name"] == "left-out" else obj,
+            K3sComponents(),
+            with_extra=with_extra,
+        )
+        return comparison.compare(CONFIG_MAPS, objects.entries, live)
 
 
 def test_server_added_fields_and_api_version_are_ignored() -> None:
     result = compare_config_maps([config_map("a", "v1beta1", a="b")], [listed(config_map("a", a="b"))])
-    assert result == KindVerification("core/configmaps", 1, found=1)
+    assert result == KindVerification("core/configmaps", 1, found=1, explained={"object-identity": 1})
     assert ObjectVerification((result,)).equal
 
 
@@ -71,3 +90,106 @@ def test_k3s_managed_object_is_not_a_difference() -> None:
     result = compare_config_maps([config_map("coredns", a="old")], [live])
     assert (result.kept, result.different) == (("one/coredns",), ())
     assert ObjectVerification((result,)).equal
+
+
+def test_users_change_to_an_object_of_k3s_is_reported() -> None:
+    old = {**config_map("coredns"), **listed(config_map("coredns", a="old"), managedFields=[{"manager": "kubectl"}])}
+    live = listed(config_map("coredns", a="new"), managedFields=[{"manager": "deploy@server-1"}])
+    assert [change.name for change in compare_config_maps([old], [live]).different] == ["coredns"]
+
+
+def test_field_that_is_stripped_by_mistake_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restorable, "strip_generated_fields", lambda obj: {**obj, "data": {}})
+    (change,) = compare_config_maps([config_map("a", a="b")], [listed(config_map("a"))]).different
+    assert [field.path for field in change.fields] == ["data.a"]
+
+
+def written(managed: Object) -> Object:
+    return {"metadata": {"managedFields": [{"manager": "client", "fieldsV1": managed}]}}
+
+
+TOKEN = {"kind": "Secret", "type": "kubernetes.io/service-account-token"}
+DIFFERENCES: list[tuple[str, str, Object, str]] = [
+    ("Secret", "metadata.ownerReferences[name=a].uid", {}, "object-identity"),
+    ("Secret", "metadata.ownerReferences[name=a].kind", {}, ""),
+    ("Pod", "status.phase", {}, "observed-status"),
+    ("Custom", "status.id", written({"f:status": {}}), "observed-status"),
+    ("Custom", "status.id", {}, ""),
+    ("Deployment", 'metadata.annotations["deployment.kubernetes.io/revision"]', {}, "rollout-revision"),
+    ("Deployment", 'metadata.annotations["example.com/revision"]', {}, ""),
+    ("Job", "spec.template.metadata.labels.controller-uid", {}, "job-selector"),
+    ("Job", "spec.selector.matchLabels.app", {}, ""),
+    ("Service", "spec.clusterIPs[0]", {}, "assigned-address"),
+    ("Service", "spec.clusterIP", written({"f:spec": {"f:clusterIP": {}}}), ""),
+    ("Service", "spec.ports[0].nodePort", {"spec": {"type": "LoadBalancer"}}, "assigned-address"),
+    ("Service", "spec.ports[0].nodePort", {"spec": {"type": "NodePort"}}, ""),
+    ("Pod", "spec.nodeName", {}, "pod-placement"),
+    ("Pod", "spec.nodeName", written({"f:spec": {"f:nodeName": {}}}), ""),
+    ("Secret", "data.token", {**TOKEN, "data": {"token": "YQ=="}}, "reissued-token"),
+    ("Secret", "data.token", TOKEN, ""),
+    ("Secret", "data.token", {"data": {"token": "YQ=="}}, ""),
+    ("PersistentVolume", "spec.claimRef.uid", {}, "binding-record"),
+    ("PersistentVolume", "spec.claimRef.uid", {"status": {"phase": "Released"}}, ""),
+    ("PersistentVolumeClaim", "spec.volumeName", {"spec": {"volumeName": "lost"}}, "new-volume"),
+    ("PersistentVolumeClaim", "spec.volumeName", {"spec": {"volumeName": "retained"}}, ""),
+    ("ClusterRole", "rules[0].verbs[0]", {"aggregationRule": {"clusterRoleSelectors": []}}, "aggregated-role"),
+    ("ClusterRole", "rules[0].verbs[0]", {}, ""),
+]
+
+
+@pytest.mark.parametrize(("kind", "path", "obj", "rule"), DIFFERENCES)
+def test_rule_explains_only_its_own_differences(kind: str, path: str, obj: Object, rule: str) -> None:
+    pair = ObjectPair(resource("any", kind, "example.com" if kind == "Custom" else ""), obj, obj, {"lost"})
+    assert explain_difference(pair, path) == rule
+
+
+def test_every_rule_is_tested_and_documented() -> None:
+    names = {rule.name for rule in FIELD_RULES}
+    assert names <= {case[-1] for case in DIFFERENCES}
+    guide = (Path(__file__).parents[3] / "docs/guides/objects.md").read_text()
+    documented = set(re.findall(r"^\| `([a-z-]+)` \|", guide, re.MULTILINE))
+    assert documented == {*names, *restorable.SkipRule, REQUESTED, CLUSTER_MANAGED}
+
+
+def bound_pair(driver: str, owner: str = "apps/v1") -> list[tuple[Resource, Object]]:
+    claim = {"name": "data", "namespace": "one"}
+    objects = {
+        "PersistentVolumeClaim": {
+            "metadata": {**claim, "ownerReferences": [{"apiVersion": owner, "controller": True}]},
+            "spec": {"volumeName": "pv"},
+        },
+        "PersistentVolume": {
+            "metadata": {"name": "pv", "annotations": {"pv.kubernetes.io/provisioned-by": driver}},
+            "spec": {"claimRef": claim, "csi": {"volumeHandle": "123"}},
+        },
+    }
+    return [
+        (resource(f"{kind.lower()}s", kind), {"apiVersion": "v1", "kind": kind, **obj}) for kind, obj in objects.items()
+    ]
+
+
+@pytest.mark.parametrize(
+    ("driver", "owner", "rule"),
+    [
+        ("driver.longhorn.io", "apps/v1", "lost-volume"),
+        ("csi.hetzner.cloud", "postgresql.cnpg.io/v1", "unclaimed-volume"),
+    ],
+)
+def test_volume_that_is_left_out_is_named_with_its_handle(driver: str, owner: str, rule: str) -> None:
+    with gather(bound_pair(driver, owner)) as objects:
+        volume = objects.skipped[-1]
+        assert volume.skipped_by == rule
+        assert not any("volumeName" in obj["spec"] for _, obj in objects.objects())
+        comparison = ObjectComparison(objects, lambda obj: obj, K3sComponents(), with_extra=False)
+        assert "the old one is 123" in comparison.compare(volume.kind, [volume], ()).omitted[0]
+
+
+def test_copies_get_neither_the_volume_nor_the_status_of_the_original() -> None:
+    bucket: Object = {"metadata": {"name": "a", "namespace": "one"}, "status": {"id": "123"}}
+    raw = [*bound_pair("csi.hetzner.cloud"), (resource("buckets", "Bucket", "example.com"), bucket)]
+    with gather(raw) as objects, gather(rename_in_objects(raw, {"one": "two"})) as renamed:
+        originals = [obj for _, obj in objects.objects()]
+        copies = [*map(RehearsalFilter(), originals), *(obj for _, obj in renamed.objects())]
+    for field in ("volumeName", "volumeHandle", "status"):
+        assert field in str(originals)
+        assert field not in str(copies)

@@ -1,0 +1,252 @@
+"""Objects that are hard to restore make one round trip between two real API servers, and are compared raw."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.cluster.kube import fields
+from drkit.cluster.manifests import restorable
+from drkit.cluster.manifests.dry_run import dry_run_objects
+from drkit.restore.objects.apply import ObjectsRefused, apply
+from drkit.restore.objects.object_selection import gather, parse_selector, select_objects
+from drkit.restore.objects.object_verification import verify_objects
+from tests.lab.planes import Plane, plane
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object
+    from tests.manifest_export import Exported
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
+
+SHOP = "/api/v1/namespaces/shop"
+VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
+INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+CUSTOM = "/apis/example.com/v1/namespaces/shop"
+ADMINS = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/cluster-admin"
+CONTAINER = {"name": "main", "image": "example.com/a:1"}
+ANY_OBJECT = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+PORTS = [{"port": 80}]
+
+
+def create(cluster: Plane, path: str, name: str, metadata: Object | None = None, **rest: Any) -> Object:
+    return cluster.api.create(path, {"metadata": {"name": name, **(metadata or {})}, **rest})
+
+
+def owned_by(owner: Object) -> Object:
+    reference = {key: owner[key] for key in ("apiVersion", "kind")} | {
+        key: owner["metadata"][key] for key in ("name", "uid")
+    }
+    return {"ownerReferences": [{**reference, "controller": True}]}
+
+
+def deployment(app: str, **pod: Any) -> Object:
+    template = {"metadata": {"labels": {"app": app}}, "spec": {"containers": [CONTAINER], **pod}}
+    return {"selector": {"matchLabels": {"app": app}}, "template": template}
+
+
+def await_field(cluster: Plane, path: str, field: str, value: Any) -> None:
+    until(lambda: fields.at(cluster.api.get(path), *field.split(".")) == value, seconds=90, every=0.2)
+
+
+def add_workloads(old: Plane) -> None:
+    twice = {
+        **CONTAINER,
+        "env": [{"name": "A", "value": value} for value in "12"],
+        "ports": [{"containerPort": 80}] * 2,
+    }
+    web = create(old, DEPLOYMENTS, "twice", spec=deployment("twice", containers=[twice], imagePullSecrets=[{}, {}]))
+    create(old, f"{SHOP}/configmaps", "of-deployment", owned_by(web), data={"a": "b"})
+    create(old, f"{SHOP}/configmaps", "many-keys", data={f"key-{number:070}": "x" for number in range(12_000)})
+    create(old, f"{SHOP}/pods", "root", spec={"containers": [CONTAINER]})
+    classes = "/apis/scheduling.k8s.io/v1/priorityclasses"
+    create(old, classes, "removed", value=5)
+    account = {"annotations": {"kubernetes.io/service-account.name": "default"}}
+    create(old, f"{SHOP}/secrets", "token", account, type="kubernetes.io/service-account-token", data={"own": "YQ=="})
+    until(lambda: "token" in old.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
+    create(old, f"{SHOP}/pods", "urgent", spec={"containers": [CONTAINER], "priorityClassName": "removed"})
+    old.api.delete(f"{classes}/removed")
+    old.api.patch(ADMINS, {"subjects": [*old.api.get(ADMINS)["subjects"], {"kind": "User", "name": "ada"}]})
+    create(old, f"{SHOP}/configmaps", "leaving", {"finalizers": ["example.com/wait"]})
+    old.api.delete(f"{SHOP}/configmaps/leaving")
+
+
+def add_addresses(old: Plane) -> None:
+    create(old, SERVICES, "chosen", spec={"clusterIP": "10.43.0.53", "ports": PORTS})
+    taken = {"clusterIP": "10.43.0.54", "ports": [{"port": 80, "nodePort": 30001}], "healthCheckNodePort": 30002}
+    create(old, SERVICES, "taken", spec={"type": "LoadBalancer", "externalTrafficPolicy": "Local", **taken})
+    create(old, SERVICES, "assigned", spec={"type": "NodePort", "ports": PORTS})
+    label = {"labels": {"endpoints.kubernetes.io/managed-by": "endpoint-controller"}}
+    create(old, f"{SHOP}/endpoints", "chosen", label, subsets=[{"addresses": [{"ip": "192.0.2.7"}], "ports": PORTS}])
+    backend = {"defaultBackend": {"service": {"name": "chosen", "port": {"number": 80}}}}
+    create(old, INGRESSES, "classless", spec=backend)
+    create(old, INGRESSES, "two-classes", {"annotations": {"kubernetes.io/ingress.class": "a"}}, spec=backend)
+    old.api.patch(f"{INGRESSES}/two-classes", {"spec": {"ingressClassName": "b"}})
+
+
+def add_custom_resources(old: Plane) -> Object:
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": ANY_OBJECT}}
+    with_status = {**version, "subresources": {"status": {}}}
+    for kind, served in (("License", with_status), ("Note", version), ("Relic", version)):
+        plural = f"{kind.lower()}s"
+        spec = {"group": "example.com", "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
+        create(old, DEFINITIONS, f"{plural}.example.com", spec={**spec, "versions": [served]})
+        old.kubectl("wait", "--for=condition=Established", f"crd/{plural}.example.com")
+        create(
+            old, f"{CUSTOM}/{plural}", "a", apiVersion="example.com/v1", kind=kind, spec={"a": None}, status={"id": 7}
+        )
+    owner = old.api.patch(f"{CUSTOM}/licenses/a/status", {"status": {"id": 8}})
+    create(old, DEPLOYMENTS, "of-operator", owned_by(owner), spec=deployment("of-operator"))
+    stricter = {**with_status, "schema": {"openAPIV3Schema": {**ANY_OBJECT, "required": ["seats"]}}}
+    old.api.patch(f"{DEFINITIONS}/licenses.example.com", {"spec": {"versions": [stricter]}})
+    webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1"}}
+    versions = [version, {**version, "name": "v2", "storage": False}]
+    conversion = {"strategy": "Webhook", "webhook": webhook}
+    old.api.patch(f"{DEFINITIONS}/relics.example.com", {"spec": {"versions": versions, "conversion": conversion}})
+    return owner
+
+
+def add_volume(old: Plane, name: str, claim: str, metadata: Object | None = None) -> None:
+    size, modes = {"storage": "5Gi"}, {"accessModes": ["ReadWriteOnce"]}
+    provisioned = {"annotations": {"pv.kubernetes.io/provisioned-by": "csi.hetzner.cloud"}}
+    source = {"driver": "csi.hetzner.cloud", "volumeHandle": name}
+    create(old, VOLUMES, name, provisioned, spec={**modes, "capacity": size, "csi": source})
+    create(old, CLAIMS, claim, metadata, spec={**modes, "resources": {"requests": size}, "volumeName": name})
+    await_field(old, f"{CLAIMS}/{claim}", "status.phase", "Bound")
+
+
+def add_younger_rules(old: Plane) -> None:
+    old.api.patch(SHOP, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
+    create(old, f"{SHOP}/resourcequotas", "small", spec={"hard": {"count/deployments.apps": "1", "services": "1"}})
+    limits = [{"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}, {"type": "Container", "max": {"cpu": "1"}}]
+    for namespace in ("shop", "default"):
+        create(old, f"/api/v1/namespaces/{namespace}/limitranges", "small", spec={"limits": limits})
+    create(old, DEPLOYMENTS.replace("shop", "default"), "defaulted", spec=deployment("defaulted"))
+    default = {
+        "annotations": {f"{kind}class.kubernetes.io/is-default-class": "true" for kind in ("storage", "ingress")}
+    }
+    create(old, "/apis/storage.k8s.io/v1/storageclasses", "new", default, provisioner="example.com/a")
+    create(old, "/apis/networking.k8s.io/v1/ingressclasses", "new", default, spec={"controller": "example.com/a"})
+
+
+@pytest.fixture(scope="module")
+def old() -> Iterator[Plane]:
+    with plane() as cluster:
+        create(cluster, "/api/v1/namespaces", "shop")
+        until(lambda: cluster.objects(f"{SHOP}/serviceaccounts"), every=0.2)
+        add_workloads(cluster)
+        add_addresses(cluster)
+        add_volume(cluster, "released", "photos")
+        cluster.api.delete(f"{CLAIMS}/photos")
+        await_field(cluster, f"{VOLUMES}/released", "status.phase", "Released")
+        add_volume(cluster, "current", "photos")
+        add_volume(cluster, "owned", "owned", owned_by(add_custom_resources(cluster)))
+        add_younger_rules(cluster)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def sealed(old: Plane) -> Exported:
+    return old.export()
+
+
+@pytest.fixture(scope="module")
+def new(old: Plane, sealed: Exported) -> Iterator[Plane]:
+    with plane() as cluster, gather(sealed.restorable) as objects:
+        create(cluster, SERVICES.replace("shop", "default"), "first", spec=old.api.get(f"{SERVICES}/taken")["spec"])
+        apply(cluster.api, objects)
+        until(lambda: "token" in cluster.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("path", "field"),
+    [
+        (f"{DEPLOYMENTS}/twice", "spec"),
+        (f"{DEPLOYMENTS}/of-operator", "spec"),
+        (f"{SHOP}/configmaps/of-deployment", "data"),
+        (f"{SHOP}/configmaps/many-keys", "data"),
+        (f"{SHOP}/pods/root", "spec"),
+        (SHOP, "metadata.labels"),
+        (f"{SHOP}/secrets/token", "data.own"),
+        (f"{SHOP}/limitranges/small", "spec"),
+        (f"{SHOP}/resourcequotas/small", "spec"),
+        (ADMINS, "subjects"),
+        (f"{SERVICES}/chosen", "spec"),
+        (f"{SERVICES}/assigned", "spec"),
+        (f"{SHOP}/endpoints/chosen", "subsets"),
+        (f"{INGRESSES}/classless", "spec"),
+        (f"{INGRESSES}/two-classes", "spec"),
+        (f"{CUSTOM}/licenses/a", "status"),
+        (f"{DEFINITIONS}/licenses.example.com", "spec"),
+        (f"{CUSTOM}/notes/a", "status"),
+        (f"{CUSTOM}/relics/a", "spec"),
+        (f"{VOLUMES}/released", "status.phase"),
+        (f"{VOLUMES}/current", "spec.csi"),
+        (f"{CLAIMS}/photos", "spec.volumeName"),
+        (f"{CLAIMS}/photos", "status.phase"),
+        (f"{CLAIMS}/owned", "status.phase"),
+    ],
+)
+def test_field_comes_back(old: Plane, new: Plane, path: str, field: str) -> None:
+    expected = fields.at(old.api.get(path), *field.split("."))
+    assert expected
+    await_field(new, path, field, expected)
+
+
+def test_token_is_issued_by_the_new_cluster(old: Plane, new: Plane) -> None:
+    assert len({cluster.api.get(f"{SHOP}/secrets/token")["data"]["token"] for cluster in (old, new)}) == 2
+
+
+def test_pods_of_workloads_get_default_resources(new: Plane) -> None:
+    (pod,) = until(lambda: new.objects("/api/v1/namespaces/default/pods"), every=0.2)
+    assert pod["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "1"}
+
+
+def test_comparison_reports_exactly_what_could_not_be_kept(sealed: Exported, new: Plane) -> None:
+    with gather(sealed.restorable) as objects:
+        apply(new.api, objects)  # as --resume does
+        comparison = verify_objects(new.api, objects, sealed.details)
+    assert comparison.complete
+    assert [name for kind in comparison.kinds for name in kind.omitted] == ["shop/leaving (it was being deleted)"]
+    assert {
+        change.name: {field.path for field in change.fields} for kind in comparison.kinds for change in kind.different
+    } == {
+        "urgent": {"spec.priority", "spec.priorityClassName"},
+        "taken": {"spec.clusterIP", "spec.clusterIPs[0]", "spec.ports[0].nodePort", "spec.healthCheckNodePort"},
+    }
+
+
+def test_dry_run_does_not_reject_what_a_restore_can_create(sealed: Exported, old: Plane) -> None:
+    assert dry_run_objects(old.api, sealed.manifests).refused == ()
+
+
+def test_pod_security_is_not_lifted_for_controllers(sealed: Exported, new: Plane) -> None:
+    kind, pod = next(item for item in sealed.restorable if fields.name(item[1]) == "root")
+    namespace = select_objects(sealed.restorable, [parse_selector("manifests/-/Namespace/shop")])
+    late = {**pod, "metadata": {"name": "late", "namespace": "shop"}}
+    with gather([*namespace, (kind, late)]) as objects, pytest.raises(ObjectsRefused, match="violates PodSecurity"):
+        apply(new.api, objects)
+    assert {fields.name(obj) for obj in new.objects(f"{SHOP}/pods")} == {"root", "urgent"}
+
+
+def test_bindings_in_a_living_cluster_are_never_changed(sealed: Exported, new: Plane) -> None:
+    await_field(new, f"{CLAIMS}/photos", "status.phase", "Bound")
+
+    def rebind(obj: Object) -> Object:
+        if obj["kind"] == "PersistentVolume":
+            obj["spec"]["claimRef"]["name"] = "other"
+        return restorable.unbind_claim(obj)
+
+    with gather(sealed.restorable) as objects:
+        entries = [entry for entry in objects.entries if entry.name in {"current", "photos"}]
+        apply(new.api, replace(objects, entries=entries), rebind, in_use=True)
+    assert new.api.get(f"{VOLUMES}/current")["spec"]["claimRef"]["name"] == "photos"
+    assert new.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"
