@@ -206,7 +206,9 @@ def test_token_is_issued_by_the_new_cluster(old: Plane, new: Plane) -> None:
 
 
 def test_pods_of_workloads_get_default_resources(new: Plane) -> None:
-    (pod,) = until(lambda: new.objects("/api/v1/namespaces/default/pods"), every=0.2)
+    pods = "/api/v1/namespaces/default/pods"
+    until(lambda: new.objects(pods), every=0.2)
+    (pod,) = new.objects(pods)
     assert pod["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "1"}
 
 

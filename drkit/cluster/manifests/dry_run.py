@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.kube.api_errors import is_apply_limitation
-from drkit.cluster.manifests.restorable import without_cluster_ip
+from drkit.cluster.manifests.restorable import strip_generated_fields, without_cluster_ip
 from drkit.common.errors import KubeRefused
 
 if TYPE_CHECKING:
@@ -64,6 +64,14 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
     return DryRunResult(accepted, tuple(refused), tuple(skipped))
 
 
+def _holds(api: KubeApi, path: str, obj: Object) -> bool:
+    """Return whether the cluster has this very object, which is then older than the rule that refuses it."""
+    try:
+        return strip_generated_fields(api.get(path)) == obj
+    except KubeRefused:
+        return False
+
+
 def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
     metadata = obj.get("metadata") or {}
     namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
@@ -75,7 +83,9 @@ def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, Re
         api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager="drkit-verify")
     except KubeRefused as error:
         untestable = error.status == _NOT_FOUND or is_apply_limitation(error) or _UNTESTABLE.search(error.message)
-        return bool(untestable), RejectedObject(kind_name, namespace, name, error.message)
+        return bool(untestable) or _holds(api, kind.object_path(namespace, name), obj), RejectedObject(
+            kind_name, namespace, name, error.message
+        )
     except ValueError:
         return False, RejectedObject(kind_name, namespace, name, "invalid object name")
     except RecursionError:

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 STALL_SECONDS: Final = 60.0
 
-_PODS_SECONDS: Final = 10.0
-"""How long limits wait for controllers to create the pods that may exceed them."""
+_CONTROLLER_SECONDS: Final = 20.0
+"""How long limits wait for controllers to create pods and bind claims. Binding is retried every 15 s."""
 _EXEMPTION_SECONDS: Final = 5.0
 """How long the API server may take to notice a changed Namespace or CRD."""
 
@@ -72,7 +72,7 @@ def apply(
             run.attach_owners()
             if defer_limits:
                 continue
-            run.await_limited_pods()
+            run.await_controllers()
         elif phase is ApplyPhase.ADMISSION:
             run.check_webhook_backends()
         refused = run.apply(phase)
@@ -167,9 +167,9 @@ class _ApplyRun:
                 with suppress(KubeRefused, ValueError):  # it exists, or its own phase reports the error
                     self._api.create(entry.path.rpartition("/")[0], workarounds.only_defaults(desired))
 
-    def await_limited_pods(self) -> None:
+    def await_controllers(self) -> None:
         namespaces = {entry.namespace for entry in self._in_phase(ApplyPhase.LIMITS)}
-        readiness.wait_for_pods(self._api, namespaces, _PODS_SECONDS)
+        readiness.wait_for_controllers(self._api, namespaces, _CONTROLLER_SECONDS)
 
     def attach_owners(self) -> None:
         """Restore owner references before webhooks can block that. CloudNativePG's have to wait for the databases."""

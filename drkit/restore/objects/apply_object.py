@@ -147,7 +147,9 @@ class ObjectApplier:
         if live is not None and live["metadata"].get("deletionTimestamp"):
             raise ApplyRejected("the existing object is being deleted", transient=True)
         if live is not None:
-            desired = workarounds.keep_live_binding(self.api, entry, desired, live)
+            desired = workarounds.keep_live_fields(self.api, entry, desired, live)
+            if desired == desired_state(entry.kind, live):
+                return ApplyResult(ApplyAction.UNCHANGED)
         try:
             return self._apply(entry, path, desired, live)
         except KubeRefused as error:

@@ -99,16 +99,23 @@ def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: fl
     return {}
 
 
-def wait_for_pods(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
-    """Wait at most ``seconds`` until the Deployments and StatefulSets of the namespaces have created their pods."""
+def wait_for_controllers(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
+    """Wait at most ``seconds`` until pods are created and claims are bound. A limit can forbid both."""
     backoff = PollBackoff(seconds)
     for namespace in namespaces:
-        while not backoff.has_expired() and any(
-            _number(_mapping(obj, "status"), "replicas") < _number(_mapping(obj, "spec"), "replicas")
-            for plural in ("deployments", "statefulsets")
-            for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
-        ):
+        while not backoff.has_expired() and _has_pending_work(api, namespace):
             backoff.wait()
+
+
+def _has_pending_work(api: KubeApi, namespace: str) -> bool:
+    return any(
+        _number(_mapping(obj, "status"), "replicas") < _number(_mapping(obj, "spec"), "replicas")
+        for plural in ("deployments", "statefulsets")
+        for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
+    ) or any(
+        _mapping(claim, "spec").get("volumeName") and _mapping(claim, "status").get("phase") == "Pending"
+        for claim in list_if_served(api, f"{_NAMESPACES}/{namespace}/persistentvolumeclaims")
+    )
 
 
 def _not_ready(obj: Object | None) -> str:

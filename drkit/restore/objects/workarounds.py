@@ -47,13 +47,15 @@ def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
     return result
 
 
-def keep_live_binding(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
-    """Return ``desired`` with the binding that an existing claim or volume has now.
+def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """Return ``desired`` with the fields of the existing object that must not change, above all volume bindings.
 
     Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
     since the backup is reserved for that claim again.
     """
     spec = fields.mapping(live, "spec")
+    if entry.kind.kind == "Pod" and not spec.get("priorityClassName"):  # an earlier attempt may have dropped it
+        return {**desired, "spec": {key: value for key, value in desired["spec"].items() if key != "priorityClassName"}}
     if restorable.is_claim(desired) and spec.get("volumeName"):
         binding = {key: spec.get(key) for key in ("volumeName", "storageClassName", "dataSource", "dataSourceRef")}
         merged = fields.mapping(desired, "spec") | binding

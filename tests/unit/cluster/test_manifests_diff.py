@@ -188,7 +188,7 @@ def test_dry_run_reports_rejected_and_untried_objects() -> None:
         ]
         assert [obj.kind for obj in result.skipped] == ["example.com/v1/things"]
         assert memory.objects.get(CONFIG_MAPS.path, []) == []
-        assert all("dryRun=All" in request for request in memory.requests)
+        assert all("dryRun=All" in request for request in memory.requests if not request.startswith("GET"))
 
 
 def test_dry_run_fails_if_the_api_is_unreachable() -> None:

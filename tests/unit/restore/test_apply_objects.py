@@ -165,14 +165,26 @@ def test_services_with_explicit_node_ports_are_applied_first(api: MemoryApi) -> 
 
 
 def test_only_webhooks_with_a_refused_backend_are_withheld(api: MemoryApi) -> None:
-    kind = resource("validatingwebhookconfigurations", "Hook", "admissionregistration.k8s.io", namespaced=False)
+    kind = resource(
+        "validatingwebhookconfigurations",
+        "ValidatingWebhookConfiguration",
+        "admissionregistration.k8s.io",
+        namespaced=False,
+    )
     api.resources.append(kind)
     api.fail("deployments/backend[?]", status=422)
+    hook = {"name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"]}
     hooks = [
-        (kind, {"metadata": {"name": name}, "webhooks": [{"clientConfig": {"service": {"namespace": name}}}]})
+        (
+            kind,
+            {
+                "metadata": {"name": name},
+                "webhooks": [{**hook, "clientConfig": {"service": {"namespace": name, "name": "a"}}}],
+            },
+        )
         for name in ("one", "two")
     ]
-    with pytest.raises(ObjectsRefused, match="Hook one: its backend may need Deployment one/backend"):
+    with pytest.raises(ObjectsRefused, match="Configuration one: its backend may need Deployment one/backend"):
         run_apply(api, (DEPLOYMENTS, {"metadata": {"name": "backend", "namespace": "one"}}), *hooks)
     assert [obj["metadata"]["name"] for obj in api.objects[kind.path]] == ["two"]
 
