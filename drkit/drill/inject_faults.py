@@ -14,10 +14,10 @@ from drkit.drill.record import (
     ARMED,
     CONFIRMED,
     NOTHING_TO_REVERT,
+    REVERTED,
+    REVERTING,
     SENT,
     UNCONFIRMED,
-    UNDOING,
-    UNDONE,
     FaultPhase,
 )
 
@@ -213,7 +213,7 @@ class FaultInjector:
     def _revert(self, number: int, fault: Fault) -> None:
         """Revert unconditionally, since a fault can take effect without being acknowledged."""
         with suppress(ProberFailed):
-            self._record_phase(number, UNDOING)
+            self._record_phase(number, REVERTING)
         for retries_left in reversed(range(_REVERT_ATTEMPTS)):
             try:
                 message = fault.revert()
@@ -227,7 +227,7 @@ class FaultInjector:
                 retried = retries_left < _REVERT_ATTEMPTS - 1
                 with suppress(ProberFailed):
                     self._record_phase(
-                        number, UNDONE, _REVERTED_EARLIER if retried and message == NOTHING_TO_REVERT else message
+                        number, REVERTED, _REVERTED_EARLIER if retried and message == NOTHING_TO_REVERT else message
                     )
                 return
 

@@ -9,7 +9,7 @@ from drkit.cluster.patches import apply
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import join_truncated
-from drkit.drill.record import PATCHES_SEEN, ClusterEvent
+from drkit.drill.record import PATCHES_CHECKED, ClusterEvent
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 
 if TYPE_CHECKING:
@@ -51,9 +51,9 @@ class PatchSurvivalCheck:
             try:
                 details["lost"] = "; ".join(map(_describe_loss, self._find_lost(before)))
             except DrkitError as error:
-                details["said"] = error.message
+                details["message"] = error.message
             yield ClusterEvent(
-                recorder.at(), PATCHES_SEEN, "patches", {key: value for key, value in details.items() if value}
+                recorder.at(), PATCHES_CHECKED, "patches", {key: value for key, value in details.items() if value}
             )
 
     def _find_lost(self, before: Mapping[int, str]) -> list[PatchResult]:

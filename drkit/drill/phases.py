@@ -219,7 +219,7 @@ class SeriesStatus:
     def with_result(self, result: ProbeResult) -> SeriesStatus:
         last_due = max(self.last_due, result.due)
         if result.outcome != OK:
-            return SeriesStatus(self.requests + 1, 0, None, last_due, result.said or result.outcome)
+            return SeriesStatus(self.requests + 1, 0, None, last_due, result.message or result.outcome)
         since = result.at if self.healthy_since is None else self.healthy_since
         return SeriesStatus(self.requests + 1, self.consecutive_successes + 1, since, last_due, self.last_error)
 
@@ -306,4 +306,4 @@ def _backup_details(output: bytes, status: int) -> dict[str, str]:
         point = str(document.get("point", {}).get("id", "")) or str(document.get("error", {}).get("message", ""))
     except (ValueError, AttributeError):
         point = ""
-    return {"status": str(status), "said": point}
+    return {"status": str(status), "message": point}

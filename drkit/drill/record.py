@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 
-FORMAT = 1
+FORMAT = 2
 OK, FAILED, UNKNOWN = "ok", "failed", "unknown"
-NOT_ASKED, SESSION_BUSY = "not-asked", "session busy"
+SKIPPED, SESSION_BUSY = "skipped", "session busy"
 TUNNEL = "tunnel"
 """The error of a request that failed because its tunnel was down."""
 MAX_LINE_BYTES = 4 * 1024 * 1024
@@ -76,20 +76,20 @@ class ProbeResult(RecordEntry):
         sent: the actual send time.
         outcome: ``ok``, ``failed``, or ``unknown`` for a write that may have been committed.
         session: whether the request used the long-lived connection.
-        said: a short error, such as ``refused``, ``timeout`` or ``503``.
+        message: a short error, such as ``refused``, ``timeout`` or ``503``.
         row: the number of the written row, unique within the drill.
         server: the address of the PostgreSQL server that responded.
         timeline: that server's timeline, which every promotion increments.
     """
 
-    kind: ClassVar[str] = "asked"
+    kind: ClassVar[str] = "request"
     probe: str
     number: int
     due: float
     sent: float
     outcome: str
     session: bool = False
-    said: str = ""
+    message: str = ""
     row: int | None = None
     server: str = ""
     timeline: int | None = None
@@ -104,17 +104,17 @@ class SkippedRequest(RecordEntry):
     Attributes:
         number: from the same sequence as sent requests.
         due: the scheduled send time.
-        behind: the number of the request that blocked the session.
+        blocked_by: the number of the request that blocked the session.
     """
 
-    kind: ClassVar[str] = NOT_ASKED
+    kind: ClassVar[str] = SKIPPED
     session: ClassVar[bool] = True
-    outcome: ClassVar[str] = NOT_ASKED
-    said: ClassVar[str] = SESSION_BUSY
+    outcome: ClassVar[str] = SKIPPED
+    message: ClassVar[str] = SESSION_BUSY
     probe: str
     number: int
     due: float
-    behind: int
+    blocked_by: int
 
 
 @dataclass(frozen=True)
@@ -124,19 +124,19 @@ class FaultPhase(RecordEntry):
     Attributes:
         injection: the index into the drill's injections.
         phase: in order: ``armed`` (the revert timer runs), ``sent``, ``acknowledged``, ``confirmed`` (the effect was
-            observed) or ``unconfirmed``, ``undoing``, ``undone``.
-        said: the observation or error.
+            observed) or ``unconfirmed``, ``reverting``, ``reverted``.
+        message: the observation or error.
     """
 
     kind: ClassVar[str] = "phase"
     injection: int
     phase: str
-    said: str = ""
+    message: str = ""
 
 
 ARMED, SENT, ACKNOWLEDGED = "armed", "sent", "acknowledged"
 CONFIRMED, UNCONFIRMED = "confirmed", "unconfirmed"
-UNDOING, UNDONE = "undoing", "undone"
+REVERTING, REVERTED = "reverting", "reverted"
 NOTHING_TO_REVERT = "nothing was left"
 """The message of a revert that found no active fault. The judge compares against it."""
 
@@ -146,44 +146,44 @@ class ClusterEvent(RecordEntry):
     """A change in the cluster or its load balancer. ``at`` is when it was observed.
 
     Attributes:
-        what: one of the event types below.
-        who: the subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
-        more: details, such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
-        stamp: the cluster's own RFC 3339 timestamp, if any.
+        type: one of the event types below.
+        subject: the subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
+        details: details, such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
+        timestamp: the cluster's own RFC 3339 timestamp, if any.
     """
 
     kind: ClassVar[str] = "event"
-    what: str
-    who: str
-    more: Mapping[str, str] = field(default_factory=dict)
-    stamp: str = ""
+    type: str
+    subject: str
+    details: Mapping[str, str] = field(default_factory=dict)
+    timestamp: str = ""
 
 
 NODE_READY, NODE_NOT_READY, NODE_TAINTED = "node-ready", "node-not-ready", "node-tainted"
 NODE_UNTAINTED = "node-untainted"
 POD_CREATED, POD_READY, POD_NOT_READY, POD_DELETED = "pod-created", "pod-ready", "pod-not-ready", "pod-deleted"
-POD_SCHEDULED, POD_GONE = "pod-scheduled", "pod-gone"
-"""``pod-deleted`` is the deletion request. On a dead node, ``pod-gone`` follows much later."""
+POD_SCHEDULED, POD_REMOVED = "pod-scheduled", "pod-removed"
+"""``pod-deleted`` is the deletion request. On a dead node, ``pod-removed`` follows much later."""
 ENDPOINT_ADDED, ENDPOINT_REMOVED = "endpoint-added", "endpoint-removed"
 FAILING_OVER, NEW_PRIMARY = "failing-over", "promoted"
 """The start and the end of a PostgreSQL failover."""
 CLUSTER_PHASE = "cluster-phase"
-"""A PostgreSQL cluster entered the phase given in ``more``."""
+"""A PostgreSQL cluster entered the phase given in ``details``."""
 WAIT_ENDED = "wait-ended"
-"""Sessions of a PostgreSQL cluster waited. ``more`` has the ``instance``, the wait ``event`` and the ``seconds``."""
+"""Sessions of a PostgreSQL cluster waited. ``details`` has the ``instance``, the wait ``event`` and the ``seconds``."""
 PROBES, APPLICATIONS = "probes", "applications"
-"""The values of ``clients`` in ``more``."""
+"""The values of ``clients`` in ``details``."""
 TARGET_HEALTHY, TARGET_UNHEALTHY = "target-healthy", "target-unhealthy"
-API_LOST, API_BACK = "api-lost", "api-back"
+API_LOST, API_RESTORED = "api-lost", "api-restored"
 """The watcher lost or regained the API. Changes in between are observed late."""
 BACKUP_ENDED = "backup-ended"
-"""The concurrent backup finished. ``more`` has its exit ``status`` and, in ``said``, the point's id."""
-PATCHES_SEEN = "patches-seen"
-"""The final patch check. ``more`` has the number applied ``before`` and those that were ``lost``."""
-WATCH_TROUBLE = "watch-trouble"
+"""The concurrent backup finished. ``details`` has its exit ``status`` and, in ``message``, the point's id."""
+PATCHES_CHECKED = "patches-checked"
+"""The final patch check. ``details`` has the number applied ``before`` and those that were ``lost``."""
+WATCH_ERROR = "watch-error"
 """A watch failed, so events may be missing."""
 WITHIN = "within"
-"""A key in ``more`` of a delayed event: it happened at most this many seconds before ``at``."""
+"""A key in ``details`` of a delayed event: it happened at most this many seconds before ``at``."""
 
 
 @dataclass(frozen=True)
@@ -193,7 +193,7 @@ class SteadyStateCheck(RecordEntry):
     kind: ClassVar[str] = "steady"
     when: str
     holds: bool
-    said: str = ""
+    message: str = ""
 
 
 BEFORE, AFTER = "before", "after"
@@ -207,8 +207,8 @@ class InstanceRows(RecordEntry):
         instance: the pod's name.
         role: ``primary`` or ``replica``.
         ranges: the row numbers, as sorted inclusive ranges.
-        twice: the count of each duplicated row number.
-        said: the error if the query failed. ``ranges`` is then meaningless.
+        duplicates: the count of each duplicated row number.
+        message: the error if the query failed. ``ranges`` is then meaningless.
     """
 
     kind: ClassVar[str] = "rows"
@@ -216,8 +216,8 @@ class InstanceRows(RecordEntry):
     instance: str
     role: str
     ranges: tuple[tuple[int, int], ...] = ()
-    twice: Mapping[str, int] = field(default_factory=dict)
-    said: str = ""
+    duplicates: Mapping[str, int] = field(default_factory=dict)
+    message: str = ""
 
 
 @dataclass(frozen=True)
@@ -226,22 +226,22 @@ class ProberUsage(RecordEntry):
 
     Attributes:
         wall_seconds: elapsed time on the monotonic clock.
-        asleep: seconds of system suspend, which that clock does not count.
+        suspended_seconds: seconds of system suspend, which that clock does not count.
     """
 
-    kind: ClassVar[str] = "used"
+    kind: ClassVar[str] = "usage"
     cpu_seconds: float
     wall_seconds: float
-    asleep: float = 0.0
+    suspended_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
 class EndEntry(RecordEntry):
-    """The last entry. ``how`` is ``done``, ``interrupted`` or ``failed``, and ``said`` is the error."""
+    """The last entry. ``outcome`` is ``done``, ``interrupted`` or ``failed``, and ``message`` is the error."""
 
     kind: ClassVar[str] = "end"
-    how: str
-    said: str = ""
+    outcome: str
+    message: str = ""
 
 
 DONE, INTERRUPTED, BROKEN = "done", "interrupted", "failed"

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection
 
     from drkit.providers.provider import TargetHealth
 
@@ -25,22 +26,10 @@ class BalancerAttachment:
 
 @dataclass(frozen=True)
 class ProviderRevert:
-    """A pending revert: reattach ``leads``, or power the server on if there are none. Holds no secret."""
+    """A pending revert: reattach ``attachments``, or power the server on if there are none. Holds no secret."""
 
     server: str
-    leads: tuple[BalancerAttachment, ...] = ()
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-
-def revert_from_json(data: Mapping[str, Any]) -> ProviderRevert:
-    """Parse the output of ``ProviderRevert.as_json``. Raises ``ValueError`` if it is malformed."""
-    try:
-        attachments = tuple(BalancerAttachment(str(item["balancer"]), dict(item["target"])) for item in data["leads"])
-        return ProviderRevert(str(data["server"]), attachments)
-    except (KeyError, TypeError) as error:
-        raise ValueError(f"invalid revert description: {error}") from error
+    attachments: tuple[BalancerAttachment, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -134,9 +123,9 @@ def apply_revert(power: PowerControl, revert: ProviderRevert) -> str:
     Raises:
         ProviderFailed: the revert failed.
     """
-    if revert.leads:
+    if revert.attachments:
         current = power.attachments(revert.server)
-        missing = [attachment for attachment in revert.leads if attachment not in current]
+        missing = [attachment for attachment in revert.attachments if attachment not in current]
         for attachment in missing:
             power.attach(attachment)
         names = ", ".join(attachment.balancer for attachment in missing)

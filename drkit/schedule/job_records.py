@@ -12,7 +12,7 @@ from drkit.common.progress import LogLevel
 from drkit.monitor.notify.job_events import JobHealth, JobOutcome, health_after
 from drkit.points import archive_names
 from drkit.points.shrinkage import ShrinkageNotice
-from drkit.schedule.jobs import CronSchedule, DueRun, clamp_served, due_since, next_due_time
+from drkit.schedule.jobs import CronSchedule, DueRun, clamp_handled_until, due_since, next_due_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -48,7 +48,7 @@ class FinishedRun(StartedRun):
 
     Attributes:
         seconds: the duration on the monotonic clock.
-        passes: whether the error was marked as transient.
+        transient: whether the error was marked as transient.
         sealed: whether the run sealed a recovery point, even a partial one.
     """
 
@@ -57,21 +57,21 @@ class FinishedRun(StartedRun):
     outcome: JobOutcome
     exit_code: int | None
     summary: str
-    passes: bool = False
+    transient: bool = False
     sealed: bool = False
     shrinkage: tuple[ShrinkageNotice, ...] = ()
 
 
 class JobRecord(_StoredModel):
-    """The state of one job. ``served`` is the latest handled due time; ``cut_short`` counts crashes."""
+    """The state of one job. ``handled_until`` is the latest handled due time."""
 
     cron: str
     zone: str
-    served: AwareDatetime
+    handled_until: AwareDatetime
     retry_at: AwareDatetime | None = None
     health: JobHealth = JobHealth.UNKNOWN
     failures: int = 0
-    cut_short: int = 0
+    crashes: int = 0
     running: StartedRun | None = None
     last: FinishedRun | None = None
     last_success: AwareDatetime | None = None
@@ -79,7 +79,7 @@ class JobRecord(_StoredModel):
 
 def new_record(times: CronSchedule, now: datetime) -> JobRecord:
     """Return the record of a new job, which first runs at its next due time."""
-    return JobRecord(cron=times.cron, zone=times.zone, served=now)
+    return JobRecord(cron=times.cron, zone=times.zone, handled_until=now)
 
 
 def reconcile(record: JobRecord, times: CronSchedule, now: datetime) -> JobRecord:
@@ -88,10 +88,12 @@ def reconcile(record: JobRecord, times: CronSchedule, now: datetime) -> JobRecor
     A changed schedule starts from now. Times from before a large backward clock jump are discarded.
     """
     if (record.cron, record.zone) != (times.cron, times.zone):
-        return record.model_copy(update={"cron": times.cron, "zone": times.zone, "served": now, "retry_at": None})
+        return record.model_copy(
+            update={"cron": times.cron, "zone": times.zone, "handled_until": now, "retry_at": None}
+        )
     changes: dict[str, datetime] = {}
-    if (served := clamp_served(record.served, now)) != record.served:
-        changes["served"] = served
+    if (handled_until := clamp_handled_until(record.handled_until, now)) != record.handled_until:
+        changes["handled_until"] = handled_until
     if record.retry_at is not None and record.retry_at - now > _MAX_RETRY_DELAY:
         changes["retry_at"] = now + _MAX_RETRY_DELAY
     return record.model_copy(update=changes) if changes else record
@@ -99,7 +101,7 @@ def reconcile(record: JobRecord, times: CronSchedule, now: datetime) -> JobRecor
 
 def pending_run(record: JobRecord, now: datetime) -> DueRun | None:
     """Return the run or retry that is due now, if any."""
-    due_run = due_since(_times(record), record.served, now)
+    due_run = due_since(_times(record), record.handled_until, now)
     if due_run is None and record.retry_at is not None and record.retry_at <= now and record.last is not None:
         return DueRun(record.last.due, 0)
     return due_run
@@ -108,8 +110,8 @@ def pending_run(record: JobRecord, now: datetime) -> DueRun | None:
 def next_start(record: JobRecord) -> datetime:
     """Return when the next run starts, not counting a running one. The time is past if a run is due."""
     if record.running is not None:
-        return next_due_time(_times(record), max(record.served, record.running.due))
-    following = next_due_time(_times(record), record.served)
+        return next_due_time(_times(record), max(record.handled_until, record.running.due))
+    following = next_due_time(_times(record), record.handled_until)
     return following if record.retry_at is None else min(following, record.retry_at)
 
 
@@ -131,17 +133,19 @@ def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> 
     )
     if result.outcome is JobOutcome.INTERRUPTED:
         return updated
-    served = max(record.served, result.due)
+    handled_until = max(record.handled_until, result.due)
     if result.outcome is JobOutcome.DONE:
-        reset = {"failures": 0, "retry_at": None, "cut_short": 0, "last_success": result.ended}
-        return updated.model_copy(update={"served": served, **reset})
+        reset = {"failures": 0, "retry_at": None, "crashes": 0, "last_success": result.ended}
+        return updated.model_copy(update={"handled_until": handled_until, **reset})
     failures = record.failures + 1
-    if result.outcome is JobOutcome.CRASHED and record.cut_short + 1 < _MAX_CRASHES:
-        return updated.model_copy(update={"failures": failures, "cut_short": record.cut_short + 1})
+    if result.outcome is JobOutcome.CRASHED and record.crashes + 1 < _MAX_CRASHES:
+        return updated.model_copy(update={"failures": failures, "crashes": record.crashes + 1})
     retry = None
-    if (result.passes or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
+    if (result.transient or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
         retry = result.ended + min(_FIRST_RETRY_DELAY * 2 ** min(failures - 1, 8), _MAX_RETRY_DELAY)
-    return updated.model_copy(update={"served": served, "failures": failures, "cut_short": 0, "retry_at": retry})
+    return updated.model_copy(
+        update={"handled_until": handled_until, "failures": failures, "crashes": 0, "retry_at": retry}
+    )
 
 
 def crashed_run(run: StartedRun, now: datetime) -> FinishedRun:

@@ -261,7 +261,7 @@ class JobRunner:
             "outcome": result.outcome,
             "exit_code": result.status,
             "summary": self._summarize(result),
-            "passes": is_transient_failure(result.stdout),
+            "transient": is_transient_failure(result.stdout),
             "sealed": has_sealed_point(result.stdout),
             "shrinkage": reported_shrinkage(result.stdout),
         }

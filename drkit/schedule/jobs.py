@@ -4,8 +4,8 @@ Cron expressions use local time and follow Debian's cron(8). At a daylight savin
 exactly once: right after a skipped hour, or in the first of two repeated hours. A job whose minute or hour starts with
 ``*`` follows elapsed time.
 
-``served`` is the latest due time that was handled. Only times between it and now are due, so downtime and clock changes
-never repeat a run.
+``handled_until`` is the latest due time that was handled. Only times between it and now are due, so downtime and clock
+changes never repeat a run.
 """
 
 from __future__ import annotations
@@ -169,18 +169,18 @@ def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
     return next(_iter_due_times(times, moment))
 
 
-def due_since(times: CronSchedule, served: datetime, now: datetime) -> DueRun | None:
-    """Return one run that covers all due times since ``served``, or None."""
-    beginning = max(served, now - _LOOKBACK)
+def due_since(times: CronSchedule, handled_until: datetime, now: datetime) -> DueRun | None:
+    """Return one run that covers all due times since ``handled_until``, or None."""
+    beginning = max(handled_until, now - _LOOKBACK)
     due_times = _due_between(times, beginning, now)
-    if not due_times and beginning != served:
-        due_times = _due_between(times, served, now)  # an infrequent schedule, so a full scan is cheap
+    if not due_times and beginning != handled_until:
+        due_times = _due_between(times, handled_until, now)  # an infrequent schedule, so a full scan is cheap
     return DueRun(due_times[-1], len(due_times)) if due_times else None
 
 
-def clamp_served(served: datetime, now: datetime) -> datetime:
-    """Return ``served``, or ``now`` if the clock has since been corrected backward."""
-    return now if served - now > CLOCK_CORRECTION else served
+def clamp_handled_until(handled_until: datetime, now: datetime) -> datetime:
+    """Return ``handled_until``, or ``now`` if the clock has since been corrected backward."""
+    return now if handled_until - now > CLOCK_CORRECTION else handled_until
 
 
 def _due_between(times: CronSchedule, begin: datetime, end: datetime) -> list[datetime]:

@@ -69,5 +69,5 @@ def simulate_downtime(site: Site, *jobs: str) -> None:
         stop_scheduler(child)
     for path in due:
         state = json.loads(path.read_text())
-        state["served"] = format_timestamp(datetime.now(UTC) - timedelta(days=2))
+        state["handled_until"] = format_timestamp(datetime.now(UTC) - timedelta(days=2))
         path.write_text(json.dumps(state))

@@ -48,7 +48,7 @@ def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> No
 
         def events(what: str) -> list[ClusterEvent]:
             return [
-                event for event in record.read_record(path) if isinstance(event, ClusterEvent) and event.what == what
+                event for event in record.read_record(path) if isinstance(event, ClusterEvent) and event.type == what
             ]
 
         apis = [connect(real.running.access, FAIL_FAST_LIMITS)]
@@ -59,15 +59,15 @@ def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> No
             real.running.stop_api()
             until(lambda: events(record.API_LOST))
             real.running.start_api()
-            until(lambda: events(record.API_BACK))
+            until(lambda: events(record.API_RESTORED))
             real.api.delete(f"{slices}/web-1")
             until(lambda: events(record.ENDPOINT_REMOVED))
         (added,) = events(record.ENDPOINT_ADDED)
-        assert (added.who, added.more) == ("default/web", {"address": "10.42.1.5"})
-        assert added.stamp
+        assert (added.subject, added.details) == ("default/web", {"address": "10.42.1.5"})
+        assert added.timestamp
         (lost,) = events(record.API_LOST)
-        assert float(lost.more[record.WITHIN]) >= SILENCE_SECONDS
-        assert not events(record.WATCH_TROUBLE)
+        assert float(lost.details[record.WITHIN]) >= SILENCE_SECONDS
+        assert not events(record.WATCH_ERROR)
 
 
 def test_lease_is_renewed_exclusive_and_taken_over_after_expiry(real: Plane) -> None:

@@ -122,14 +122,14 @@ def _revert_note(
             result.done.append(f"{note.name}: removed the revert timer on {note.watchdog}")
         return
     if power is None:
-        result.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): no provider configured")
+        result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): no provider configured")
         return
     try:
         # Do not revert twice: the operator may have changed the server since.
         reverted = watchdog is not None and _watchdog_reverted(watchdog, note)
-        message = "reverted by the watchdog" if reverted else apply_revert(power, note.recall) or "nothing to revert"
+        message = "reverted by the watchdog" if reverted else apply_revert(power, note.original) or "nothing to revert"
     except DrkitError as error:
-        result.failed.append(f"{note.fault} of {note.recall.server} ({note.name}): {error.message}")
+        result.failed.append(f"{note.fault} of {note.original.server} ({note.name}): {error.message}")
     else:
         result.done.append(f"{note.name}: {message}{finish_revert(note, watchdog)}")
 

@@ -32,14 +32,14 @@ class Detach(ProviderFault):
 
     def apply(self, original: ProviderRevert) -> str:
         self._detached = original
-        for attachment in original.leads:
+        for attachment in original.attachments:
             self.power.detach(attachment)
-        balancers = ", ".join(attachment.balancer for attachment in original.leads)
+        balancers = ", ".join(attachment.balancer for attachment in original.attachments)
         return f"{self.power.name} removed {self.target} from {balancers}"
 
     def confirm(self) -> str:
         """Confirm that no load balancer lists or health-checks the node."""
-        if self._detached is None or not self._detached.leads:
+        if self._detached is None or not self._detached.attachments:
             return ""
         if self.power.attachments(self.target) or self.power.target_health({self.target}):
             return ""

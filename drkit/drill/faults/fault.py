@@ -253,10 +253,10 @@ class ProviderFault(ABC):
             raise FaultFailed(
                 f"{self.kind} of {self.target}: the revert is not armed, nothing was done", "arm the fault first"
             )
-        message = self.apply(note.recall)
+        message = self.apply(note.original)
         if not self._is_armed(note):
             # The timer fired during the provider call, so the revert may have preceded the fault.
-            apply_revert(self.power, note.recall)
+            apply_revert(self.power, note.original)
             raise FaultFailed(f"{self.kind} of {self.target}: took effect too late and was reverted")
         return message
 
@@ -264,11 +264,11 @@ class ProviderFault(ABC):
         note = watchdog.read_note(self.name)
         if note is None or note.reverted:
             return NOTHING_TO_REVERT
-        message = apply_revert(self.power, note.recall)
+        message = apply_revert(self.power, note.original)
         warning = finish_revert(note, self.context.watchdog)
         if not message and not self.self_healing:
             return NOTHING_TO_REVERT
-        return (message or f"{note.recall.server} came back by itself") + warning
+        return (message or f"{note.original.server} came back by itself") + warning
 
     def _note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""

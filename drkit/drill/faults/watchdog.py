@@ -15,14 +15,16 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
+
+from pydantic import TypeAdapter
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.common.state import state_dir, write_durably
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.providers.power_control import ProviderRevert, revert_from_json
+from drkit.providers.power_control import ProviderRevert  # noqa: TC001 - pydantic reads the annotations
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -65,7 +67,7 @@ class RevertNote:
 
     Attributes:
         name: the unique name of the injection.
-        recall: the state to restore.
+        original: the state to restore.
         watchdog: the host with the revert timer; empty if it is local or there is none.
         reverted: whether the fault is reverted and only the timer remains to be removed.
     """
@@ -73,7 +75,7 @@ class RevertNote:
     name: str
     cluster: str
     fault: str
-    recall: ProviderRevert
+    original: ProviderRevert
     watchdog: str = ""
     reverted: bool = False
 
@@ -162,7 +164,7 @@ class HostWatchdog:
         node = self._node(note)
         if node is None:
             return f"the drill affects the watchdog {self._nodes[0].name} and all of its fallbacks"
-        remote_revert = power.revert_script(note.recall)
+        remote_revert = power.revert_script(note.original)
         if remote_revert is None:
             return f"{power.name} cannot be called from another host: the watchdog has to be local"
         obstacle = watchdog_obstacle(node, remote_revert.address)
@@ -170,14 +172,14 @@ class HostWatchdog:
 
     def arm(self, note: RevertNote, power: PowerControl, seconds: float) -> str:
         """Arm the timer. The token is kept in a root-only file in memory until the revert."""
-        remote_revert, timer = power.revert_script(note.recall), self._timer(note)
+        remote_revert, timer = power.revert_script(note.original), self._timer(note)
         if remote_revert is None or timer is None:
             raise PreflightFailed(self.find_obstacle(note, power))
         # Wrap the script in a function, so that its `return` does not skip the marker.
         body = (
             f"restore() {{\n{remote_revert.script}\n}}\nrestore && mkdir -p {_FIRED_DIR} && : >{_FIRED_DIR}/{note.name}"
         )
-        return timer.arm(body, f"{note.recall.server} was restored", seconds, remote_revert.header)
+        return timer.arm(body, f"{note.original.server} was restored", seconds, remote_revert.header)
 
     def is_armed(self, note: RevertNote) -> bool:
         timer = self._timer(note)
@@ -276,25 +278,15 @@ def note_path(name: str) -> Path:
 def write_note(note: RevertNote) -> Path:
     """Write a note durably, replacing one of the same name."""
     path = note_path(note.name)
-    data = {
-        "cluster": note.cluster,
-        "fault": note.fault,
-        "recall": note.recall.as_json(),
-        "watchdog": note.watchdog,
-        "undone": note.reverted,
-    }
-    write_durably(path, json.dumps(data))
+    write_durably(path, TypeAdapter(RevertNote).dump_json(note).decode())
     return path
 
 
 def read_note(name: str) -> RevertNote | None:
     """Return a note, or None if it is missing or unreadable."""
     try:
-        data: dict[str, Any] = json.loads(note_path(name).read_text(encoding="utf-8"))
-        recall = revert_from_json(data["recall"])
-        host, reverted = str(data.get("watchdog", "")), bool(data.get("undone"))
-        return RevertNote(name, str(data["cluster"]), str(data["fault"]), recall, host, reverted)
-    except (OSError, ValueError, KeyError, TypeError):
+        return TypeAdapter(RevertNote).validate_json(note_path(name).read_bytes())
+    except (OSError, ValueError):
         return None
 
 

@@ -77,7 +77,7 @@ def _revert_with_retries(note: RevertNote, access: PowerControlSpec, descriptor:
     deadline = time.monotonic() + _RETRY_TIMEOUT
     while _note_is_current(descriptor, note) and time.monotonic() < deadline:
         try:
-            apply_revert(create_power_control(access, PlainReporter()), note.recall)
+            apply_revert(create_power_control(access, PlainReporter()), note.original)
         except DrkitError:
             time.sleep(_RETRY_SECONDS)
         else:

@@ -110,7 +110,7 @@ class PackedRequests:
         self._at.append(entry.at)
         self._numbers.append(entry.number)
         self._outcomes.append(_OUTCOMES.index(entry.outcome))
-        error = "" if entry.outcome == OK else str(entry.said)
+        error = "" if entry.outcome == OK else str(entry.message)
         self._error_indexes.append(
             self._errors.setdefault(error, len(self._errors)) if len(self._errors) < _MAX_DISTINCT_ERRORS else 0
         )
@@ -200,7 +200,7 @@ def group_entries(entries: Iterable[RecordEntry]) -> GroupedEntries:
     if len(begins) != 1:
         raise ValueError("it has more than one begin entry" if begins else "it has no begin entry")
     # If there are several end entries, an unsuccessful one wins.
-    end = max(_of_kind(EndEntry, others), key=lambda entry: (entry.how != DONE, entry.at), default=None)
+    end = max(_of_kind(EndEntry, others), key=lambda entry: (entry.outcome != DONE, entry.at), default=None)
     return GroupedEntries(
         begins[0],
         end,

@@ -16,11 +16,11 @@ from drkit.drill.record import (
     NOTHING_TO_REVERT,
     POD_CREATED,
     POD_READY,
+    REVERTED,
+    REVERTING,
     SENT,
     UNCONFIRMED,
-    UNDOING,
-    UNDONE,
-    WATCH_TROUBLE,
+    WATCH_ERROR,
     WITHIN,
 )
 from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
@@ -86,16 +86,18 @@ def build_fault_history(drill: Drill, phases: Sequence[FaultPhase]) -> FaultHist
                 by_phase.setdefault(phase.phase, phase)
         name = f"{injection.fault} of {injection.target}"
         if UNCONFIRMED in by_phase:
-            unconfirmed.append(_with_reason(f"{name} was not confirmed", by_phase[UNCONFIRMED].said))
+            unconfirmed.append(_with_reason(f"{name} was not confirmed", by_phase[UNCONFIRMED].message))
         elif CONFIRMED not in by_phase:
             unconfirmed.append(f"{name} was {'sent and never confirmed' if SENT in by_phase else 'never sent'}")
-        if CONFIRMED in by_phase and UNDONE in by_phase and by_phase[UNDONE].said == NOTHING_TO_REVERT:
+        if CONFIRMED in by_phase and REVERTED in by_phase and by_phase[REVERTED].message == NOTHING_TO_REVERT:
             ended_early.append(name)
-        if UNDOING in by_phase and injection.lasts > 0:
-            revert_starts.append(by_phase[UNDOING].at)
-        message = next((by_phase[step].said for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), "")
+        if REVERTING in by_phase and injection.lasts > 0:
+            revert_starts.append(by_phase[REVERTING].at)
+        message = next(
+            (by_phase[step].message for step in (UNCONFIRMED, CONFIRMED, ACKNOWLEDGED) if step in by_phase), ""
+        )
         sent, acknowledged, observed, reverted = (
-            by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, UNDONE)
+            by_phase[step].at if step in by_phase else None for step in (SENT, ACKNOWLEDGED, CONFIRMED, REVERTED)
         )
         results.append(FaultTimes(injection.fault, injection.target, sent, acknowledged, observed, reverted, message))
     return FaultHistory(tuple(results), tuple(unconfirmed), tuple(ended_early), tuple(sorted(revert_starts)))
@@ -120,12 +122,12 @@ class TimedEvent:
 
     @property
     def kind(self) -> str:
-        return self.event.what
+        return self.event.type
 
     @property
     def node(self) -> str:
         """The node on which the event happened, or an empty string."""
-        return str(self.event.more.get("node", ""))
+        return str(self.event.details.get("node", ""))
 
 
 def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[TimedEvent]:
@@ -136,9 +138,9 @@ def time_events(begin: BeginEntry, events: Iterable[ClusterEvent]) -> list[Timed
 
 
 def _time_event(event: ClusterEvent, started: datetime | None) -> TimedEvent:
-    description = f"{event.what}: {event.who}"
-    within = _parse_seconds(event.more.get(WITHIN))
-    stamp = _parse_timestamp(event.stamp)
+    description = f"{event.type}: {event.subject}"
+    within = _parse_seconds(event.details.get(WITHIN))
+    stamp = _parse_timestamp(event.timestamp)
     if stamp is None or started is None:
         late = f", seen up to {within:.1f} s late" if within > _TIMESTAMP_RESOLUTION_SECONDS else ""
         return TimedEvent(event.at, event, description + late)
@@ -150,9 +152,9 @@ def _time_event(event: ClusterEvent, started: datetime | None) -> TimedEvent:
         return TimedEvent(
             round(max(stamped, event.at - within), 6),
             event,
-            f"{description}, by its timestamp {event.stamp}, seen later",
+            f"{description}, by its timestamp {event.timestamp}, seen later",
         )
-    return TimedEvent(event.at, event, f"{description}, stamped {event.stamp}")
+    return TimedEvent(event.at, event, f"{description}, stamped {event.timestamp}")
 
 
 def _parse_timestamp(text: str) -> datetime | None:
@@ -178,8 +180,8 @@ def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[
         if timed.kind == NEW_PRIMARY
         and first is not None
         and timed.at >= first
-        and timed.event.more.get("to") != ""
-        and timed.event.more.get("to", timed.event.who) != timed.event.more.get("from")
+        and timed.event.details.get("to") != ""
+        and timed.event.details.get("to", timed.event.subject) != timed.event.details.get("from")
     ]
 
 
@@ -194,7 +196,9 @@ def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: Fa
         return []
     targets = {injection.target for injection in drill.injections}
     affected = {
-        workload_of(timed.event) for timed in events if _is_pod_event(timed) and {timed.node, timed.event.who} & targets
+        workload_of(timed.event)
+        for timed in events
+        if _is_pod_event(timed) and {timed.node, timed.event.subject} & targets
     }
     created = {_pod_id(timed.event) for timed in events if timed.kind == POD_CREATED and timed.at >= first}
     replacements: dict[str, TimedEvent] = {}
@@ -209,8 +213,8 @@ def list_recoveries(
     promoted: Sequence[TimedEvent], moved: Sequence[TimedEvent], faults: FaultHistory
 ) -> list[Milestone]:
     """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
-    recoveries = [(timed.at, PROMOTED, str(timed.event.more.get("to") or timed.event.who)) for timed in promoted]
-    recoveries += [(timed.at, RESCHEDULED, timed.event.who) for timed in moved]
+    recoveries = [(timed.at, PROMOTED, str(timed.event.details.get("to") or timed.event.subject)) for timed in promoted]
+    recoveries += [(timed.at, RESCHEDULED, timed.event.subject) for timed in moved]
     return [
         Milestone(kind, subject, at, round(at - sent, 6))
         for at, kind, subject in sorted(recoveries)
@@ -231,24 +235,28 @@ def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Ite
     """Yield a finding if the backup that the scenario runs during the faults did not succeed."""
     if drill.during != BACKUP:
         return
-    ended = next((event for event in events if event.what == BACKUP_ENDED), None)
+    ended = next((event for event in events if event.type == BACKUP_ENDED), None)
     if ended is None:
         yield invalid("the result of the concurrent backup was not recorded")
-    elif (status := str(ended.more.get("status", ""))) != "0":
-        message = str(ended.more.get("said", ""))
+    elif (status := str(ended.details.get("status", ""))) != "0":
+        message = str(ended.details.get("message", ""))
         yield exceeded(f"the concurrent backup failed with exit code {status}{f': {message}' if message else ''}")
 
 
 def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[VerdictFinding]:
     """Yield a note for each watch that failed and may have missed events."""
     for subject, message in sorted(
-        {(timed.event.who, str(timed.event.more.get("said", ""))) for timed in events if _is_watch_error(timed)}
+        {
+            (timed.event.subject, str(timed.event.details.get("message", "")))
+            for timed in events
+            if _is_watch_error(timed)
+        }
     ):
         yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
 
 
 def _is_watch_error(timed: TimedEvent) -> bool:
-    return timed.kind == WATCH_TROUBLE
+    return timed.kind == WATCH_ERROR
 
 
 def _is_pod_event(timed: TimedEvent) -> bool:
@@ -256,11 +264,11 @@ def _is_pod_event(timed: TimedEvent) -> bool:
 
 
 def _pod_id(event: ClusterEvent) -> str:
-    return str(event.more.get("uid") or event.who)
+    return str(event.details.get("uid") or event.subject)
 
 
 def workload_of(event: ClusterEvent) -> str:
     """Return a pod's workload, such as ``namespace/Deployment/docfast``, from its owner or its name."""
-    namespace, _, name = event.who.rpartition("/")
-    owner = event.more.get("owner") or _POD_NAME_SUFFIX.sub("", name)
+    namespace, _, name = event.subject.rpartition("/")
+    owner = event.details.get("owner") or _POD_NAME_SUFFIX.sub("", name)
     return f"{namespace}/{owner}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit.drill.record import PATCHES_SEEN
+from drkit.drill.record import PATCHES_CHECKED
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST, OUTCOMES, PatchSurvival
 
@@ -100,15 +100,15 @@ def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
 
 def read_patch_status(events: Iterable[ClusterEvent]) -> PatchSurvival | None:
     """Return the last recorded state of the declared patches, if any."""
-    reports = [event for event in events if event.what == PATCHES_SEEN]
+    reports = [event for event in events if event.type == PATCHES_CHECKED]
     if not reports:
         return None
-    details = reports[-1].more
+    details = reports[-1].details
     return PatchSurvival(
         _parse_count(details.get("declared")),
         _parse_count(details.get("before")),
         str(details.get("lost", "")),
-        str(details.get("said", "")),
+        str(details.get("message", "")),
     )
 
 

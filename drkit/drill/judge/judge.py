@@ -170,7 +170,7 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory
     message, checked = "", False
     for health in grouped.steady:
         if health.when == AFTER and health.at >= history.last_reverted:
-            checked, message = True, health.said
+            checked, message = True, health.message
             healthy_since = (health.at if healthy_since is None else healthy_since) if health.holds else None
     if not checked:
         yield invalid("cluster health was not recorded after the fault")
@@ -185,7 +185,7 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory
 
 def _health_checks_start(grouped: GroupedEntries, reverted: float) -> float:
     """Return when the health checks began. They wait for a concurrent backup to finish."""
-    return max([reverted, *(event.at for event in grouped.events if event.what == BACKUP_ENDED)])
+    return max([reverted, *(event.at for event in grouped.events if event.type == BACKUP_ENDED)])
 
 
 def _note_stand_ins(stand_ins: Iterable[str]) -> Iterator[VerdictFinding]:

@@ -170,7 +170,7 @@ class _CauseSearch:
         return OTHER, at, f"no failure detection was observed before {name}"
 
     def _wait_steps(self, wait: TimedEvent) -> Iterator[_Step]:
-        began, details = wait_start(wait), wait.event.more
+        began, details = wait_start(wait), wait.event.details
         promoted = self._latest(PROMOTION, began + _SAMPLING_ERROR_SECONDS)
         if promoted is not None:
             yield from self._steps_until(PROMOTION, promoted)
@@ -218,18 +218,18 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
 
 
 def _was_hit(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
-    pod = f"{endpoint.event.who.partition('/')[0]}/{endpoint.event.more.get('pod')}"
+    pod = f"{endpoint.event.subject.partition('/')[0]}/{endpoint.event.details.get('pod')}"
     # The endpoints of API servers name no node.
     return not endpoint.node or endpoint.node in targets or pod in targets
 
 
 def _is_detection(timed: TimedEvent, targets: AbstractSet[str]) -> bool:
     if timed.kind == record.NODE_TAINTED:
-        taint = str(timed.event.more.get("taint", ""))
-        return timed.event.who in targets and (not taint or any(key in taint for key in _FAILURE_TAINTS))
-    if timed.kind in {record.POD_NOT_READY, record.POD_DELETED, record.POD_GONE}:  # pods come and go all the time
-        return bool({timed.node, timed.event.who} & targets)
-    return timed.kind == record.NODE_NOT_READY and timed.event.who in targets
+        taint = str(timed.event.details.get("taint", ""))
+        return timed.event.subject in targets and (not taint or any(key in taint for key in _FAILURE_TAINTS))
+    if timed.kind in {record.POD_NOT_READY, record.POD_DELETED, record.POD_REMOVED}:  # pods come and go all the time
+        return bool({timed.node, timed.event.subject} & targets)
+    return timed.kind == record.NODE_NOT_READY and timed.event.subject in targets
 
 
 def _contiguous_parts(begin: float, end: float, steps: Sequence[_Step]) -> Iterator[OutagePart]:
@@ -243,7 +243,7 @@ def _contiguous_parts(begin: float, end: float, steps: Sequence[_Step]) -> Itera
 
 def is_on_path(timed: TimedEvent, path: RequestPath) -> bool:
     """Return whether an event concerns a component that the probe's requests depend on."""
-    subject = timed.event.who
+    subject = timed.event.subject
     match timed.kind:
         case record.TARGET_UNHEALTHY:
             return subject.rpartition(":")[2] in path.ports
@@ -279,13 +279,13 @@ def blocks_probe(wait: TimedEvent, kind: str, path: RequestPath, errors: Iterabl
         return True
     clients = record.PROBES if kind in {SQL_READ, SQL_WRITE} else record.APPLICATIONS
     # A read commits nothing. It waits only if the writes have filled its pool.
-    return wait.event.more.get("clients") == clients and (kind != SQL_READ or path.pooled)
+    return wait.event.details.get("clients") == clients and (kind != SQL_READ or path.pooled)
 
 
 def wait_start(wait: TimedEvent) -> float:
     """Return when a wait began, in seconds since the start of the record."""
     try:
-        seconds = float(str(wait.event.more.get("seconds")))
+        seconds = float(str(wait.event.details.get("seconds")))
     except ValueError:
         return wait.at
     return round(wait.at - seconds, 6) if 0 <= seconds < math.inf else wait.at
@@ -296,7 +296,7 @@ def waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
     primaries: dict[str, object] = {}
     waits = []
     for timed in events:
-        cluster, details = timed.event.who, timed.event.more
+        cluster, details = timed.event.subject, timed.event.details
         if timed.kind == record.NEW_PRIMARY:
             primaries[cluster] = details.get("to")
         elif timed.kind == record.WAIT_ENDED and primaries.get(cluster, details.get("instance")) == details.get(

@@ -40,7 +40,7 @@ def judge_file(path: Path) -> Verdict:
     """Return the verdict for a record file, skipping lines that a crash truncated.
 
     Raises:
-        UsageError: the file is unreadable, is not a drill record, or has a newer format.
+        UsageError: the file is unreadable, is not a drill record, or has another format.
     """
     try:
         return judge_record(_read_entries(path))
@@ -70,7 +70,7 @@ def _check_format(path: Path, line: bytes) -> None:
     if version != FORMAT:
         raise UsageError(
             f"{path} is a record of format {version!r}, and this drkit reads {FORMAT}",
-            f"judge it with the drkit that wrote it, {data.get('version', 'a newer one')!s}, or a later version",
+            f"judge it with the drkit that wrote it, {data.get('version', 'of unknown version')!s}",
         )
 
 

@@ -40,8 +40,8 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
     end = grouped.end
     if end is None:
         yield invalid("the record was truncated: it has no end entry")
-    elif end.how != DONE:
-        yield invalid(f"the drill was {end.how}{f': {end.said}' if end.said else ''}")
+    elif end.outcome != DONE:
+        yield invalid(f"the drill was {end.outcome}{f': {end.message}' if end.message else ''}")
     elif _last_due(grouped) > end.at:
         yield invalid(
             f"requests continue {format_seconds(_last_due(grouped) - end.at)} after the end: the record is damaged"
@@ -51,15 +51,18 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
         yield invalid("the drill has no fault")
     steady = _last_steady_check(grouped.steady, faults)
     if steady is not None and not steady.holds:
-        yield invalid(f"the steady state did not hold before the fault{f': {steady.said}' if steady.said else ''}")
+        yield invalid(
+            f"the steady state did not hold before the fault{f': {steady.message}' if steady.message else ''}"
+        )
     if grouped.usage:
         usage = grouped.usage[-1]
         share = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
         if share > _CPU_BUDGET_CORES:
             yield note(f"the prober used {share:.2f} of a core, above its budget of half a core")
-        if usage.asleep > _SUSPEND_THRESHOLD_SECONDS:
+        if usage.suspended_seconds > _SUSPEND_THRESHOLD_SECONDS:
             yield invalid(
-                f"this machine was suspended for {format_seconds(usage.asleep)}: nothing was measured in that time"
+                f"this machine was suspended for {format_seconds(usage.suspended_seconds)}:"
+                " nothing was measured in that time"
             )
 
 

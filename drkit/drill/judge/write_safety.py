@@ -82,8 +82,8 @@ def _check_ledger(
     acknowledged = {write.row for write in writes if write.outcome == OK}
     unknown = {write.row for write in writes if write.outcome == UNKNOWN} - acknowledged
     failed = {write.row for write in writes if write.outcome == FAILED} - acknowledged - unknown
-    by_instance = {entry.instance: RowSet(entry.ranges) for entry in rows if not entry.said}
-    anywhere = RowSet(pair for entry in rows if not entry.said for pair in entry.ranges)
+    by_instance = {entry.instance: RowSet(entry.ranges) for entry in rows if not entry.message}
+    anywhere = RowSet(pair for entry in rows if not entry.message for pair in entry.ranges)
     attempted = acknowledged | unknown | failed
     missing = {name: sorted(row for row in acknowledged if row not in present) for name, present in by_instance.items()}
     ledger = WriteSummary(
@@ -110,18 +110,20 @@ def _check_ledger(
 
 
 def _primary_names(rows: Sequence[InstanceRows]) -> list[str]:
-    return [entry.instance for entry in rows if entry.role == PRIMARY and not entry.said]
+    return [entry.instance for entry in rows if entry.role == PRIMARY and not entry.message]
 
 
 def _unchecked_instances(rows: Sequence[InstanceRows]) -> tuple[str, ...]:
     """Return the instances that could not be queried, or ``primary`` if only replicas were found."""
-    unreachable = tuple(entry.instance for entry in rows if entry.said)
+    unreachable = tuple(entry.instance for entry in rows if entry.message)
     return unreachable or (() if _primary_names(rows) else (PRIMARY,))
 
 
 def _duplicated_rows(rows: Sequence[InstanceRows]) -> tuple[int, ...]:
     return tuple(
-        sorted({int(row) for entry in rows if not entry.said for row, times in entry.twice.items() if times > 1})
+        sorted(
+            {int(row) for entry in rows if not entry.message for row, times in entry.duplicates.items() if times > 1}
+        )
     )
 
 
@@ -151,7 +153,7 @@ def _report_lost_rows(
 
 def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[InstanceRows]) -> Iterator[VerdictFinding]:
     """Yield a finding for each reason why the loss of writes cannot be ruled out."""
-    reasons = [f"{entry.instance} could not be queried: {entry.said}" for entry in rows if entry.said]
+    reasons = [f"{entry.instance} could not be queried: {entry.message}" for entry in rows if entry.message]
     if not ledger.acknowledged:
         reasons.append("no write was acknowledged")
     elif not rows:

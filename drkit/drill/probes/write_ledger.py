@@ -157,11 +157,11 @@ def _has_replayed(replica: _InstanceState, lsn: str) -> bool:
 
 def _read_rows(at: float, run: str, probe: str, state: _InstanceState) -> InstanceRows:
     if state.session is None:
-        return InstanceRows(at, probe, state.name, state.role, said=state.error)
+        return InstanceRows(at, probe, state.name, state.role, message=state.error)
     condition = f"run = {quote_literal(run)} and probe = {quote_literal(probe)}"
     query = f"select number, count(*) from {TABLE} where {condition} group by number"  # noqa: S608 - literals
     try:
         counts = sorted((int(number), int(count)) for number, count in state.session.execute(query))
     except StatementFailed as error:
-        return InstanceRows(at, probe, state.name, state.role, said=process.tail(str(error)))
+        return InstanceRows(at, probe, state.name, state.role, message=process.tail(str(error)))
     return InstanceRows(at, probe, state.name, state.role, *compact_rows(counts))

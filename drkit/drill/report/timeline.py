@@ -30,7 +30,7 @@ _EVENT_LABELS = {
     record.NODE_NOT_READY: (TROUBLE, "not ready", "nodes not ready"),
     record.TARGET_UNHEALTHY: (TROUBLE, "unhealthy", "targets unhealthy"),
     record.API_LOST: (TROUBLE, "API lost", "times API lost"),
-    record.API_BACK: (RECOVERY, "API back", "times API back"),
+    record.API_RESTORED: (RECOVERY, "API back", "times API back"),
     record.NODE_READY: (RECOVERY, "ready", "nodes ready"),
     record.TARGET_HEALTHY: (RECOVERY, "healthy", "targets healthy"),
     record.WAIT_ENDED: (RECOVERY, "wait ended", "waits ended"),
@@ -70,7 +70,7 @@ class EventMarker:
     @property
     def priority(self) -> int:
         """The rank for label placement. Lower values go first."""
-        return _EVENT_PRIORITY.get(self.events[0].what, len(_EVENT_PRIORITY))
+        return _EVENT_PRIORITY.get(self.events[0].type, len(_EVENT_PRIORITY))
 
 
 @dataclass(frozen=True)
@@ -87,25 +87,25 @@ def build_markers(events: Iterable[ClusterEvent], x: Callable[[float], float]) -
     groups: list[list[ClusterEvent]] = []
     latest: dict[str, list[ClusterEvent]] = {}
     for event in sorted(events, key=lambda event: event.at):
-        group = latest.get(event.what)
+        group = latest.get(event.type)
         if group is not None and x(event.at) - x(group[0].at) <= _MERGE_PIXELS:
             group.append(event)
         else:
-            latest[event.what] = group = [event]
+            latest[event.type] = group = [event]
             groups.append(group)
     return [_build_marker(group, x(group[0].at)) for group in groups]
 
 
 def _build_marker(group: Sequence[ClusterEvent], x: float) -> EventMarker:
-    css_class, singular, plural = _EVENT_LABELS.get(group[0].what, (DECISION, group[0].what, group[0].what))
-    subjects = {event.who for event in group}
+    css_class, singular, plural = _EVENT_LABELS.get(group[0].type, (DECISION, group[0].type, group[0].type))
+    subjects = {event.subject for event in group}
     label = f"{shorten_subject(_subject(group[0]))} {singular}" if len(subjects) == 1 else f"{len(group)} {plural}"
     return EventMarker(x, css_class, label, tuple(group))
 
 
 def _subject(event: ClusterEvent) -> str:
     """Return the event's subject, or the new primary for a promotion."""
-    return str(event.more.get("to", event.who)) if event.what == record.NEW_PRIMARY else event.who
+    return str(event.details.get("to", event.subject)) if event.type == record.NEW_PRIMARY else event.subject
 
 
 def shorten_subject(name: str) -> str:
@@ -161,7 +161,7 @@ class _Timeline:
         self._axis = TimeAxis([_TimeSpan(-self._origin, self._end)], LEFT, RIGHT)
         events = [entry for entry in entries if isinstance(entry, ClusterEvent)]
         self._markers = place_markers(build_markers(events, self._x), _LANES, _CHAR_WIDTH, LEFT, RIGHT)
-        self._promotions = [event for event in events if event.what == NEW_PRIMARY]
+        self._promotions = [event for event in events if event.type == NEW_PRIMARY]
         self._lanes_top = _TOP + _FAULT_HEIGHT * len(verdict.faults)
         lanes = max((placed.lane + 1 for placed in self._markers), default=0)
         self._rows_top = self._lanes_top + (_LANE_HEIGHT * lanes + _LANE_MARGIN if lanes else 0) + 4
@@ -257,15 +257,15 @@ class _Timeline:
             if placed.anchor:
                 label_x = x + (8 if placed.anchor == "start" else -8)
                 yield (
-                    f'<text class="said" x="{label_x:.1f}" y="{y + 4:g}" text-anchor="{placed.anchor}">'
+                    f'<text class="annotation" x="{label_x:.1f}" y="{y + 4:g}" text-anchor="{placed.anchor}">'
                     f"{escape_html(placed.marker.label)}</text>"
                 )
             yield f"<title>{escape_html(tooltip)}</title></g>"
 
 
 def _describe_event(event: ClusterEvent, origin: float) -> str:
-    details = ", ".join(f"{key} {value}" for key, value in event.more.items())
-    return f"{wording.format_offset(event.at, origin)} {event.who} {event.what}{f' ({details})' if details else ''}"
+    details = ", ".join(f"{key} {value}" for key, value in event.details.items())
+    return f"{wording.format_offset(event.at, origin)} {event.subject} {event.type}{f' ({details})' if details else ''}"
 
 
 def _chart_end(verdict: Verdict, entries: Sequence[RecordEntry]) -> float:

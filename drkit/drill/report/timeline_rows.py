@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from drkit.common.text_format import escape_html
-from drkit.drill.record import FAILED, NOT_ASKED, OK, UNKNOWN, ProbeResult, SkippedRequest
+from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ProbeResult, SkippedRequest
 from drkit.drill.report import wording
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ _MARGIN = 16.0
 _FIGURES_X = 1064.0
 _STRIP_HEIGHT, _STRIP_BASE = 18.0, 44.0
 """The strip's height and its baseline, in pixels from the top of the row."""
-_CELL_HEIGHTS = {OK: 9.0, NOT_ASKED: 4.0, UNKNOWN: 13.0, FAILED: _STRIP_HEIGHT}
+_CELL_HEIGHTS = {OK: 9.0, SKIPPED: 4.0, UNKNOWN: 13.0, FAILED: _STRIP_HEIGHT}
 _RULER_TOP, _RULER_HEIGHT = 50.0, 7.0
 _ROW_HEIGHT, _OUTAGE_ROW_HEIGHT = 56.0, 70.0
 _LATENCY_BASE, _LATENCY_HEIGHT = 24.0, 16.0
@@ -36,7 +36,7 @@ _CHAR_WIDTH = 6.75
 
 MAX_CELLS = 640
 """More cells per strip would be narrower than a pixel on a small screen."""
-_SEVERITY = {OK: 0, NOT_ASKED: 1, UNKNOWN: 2, FAILED: 3}
+_SEVERITY = {OK: 0, SKIPPED: 1, UNKNOWN: 2, FAILED: 3}
 _MAX_SEVERITY = 3
 _MAX_REASONS = 4
 
@@ -108,7 +108,7 @@ class RequestStrip:
     def summarize_errors(self, began: float, ended: float) -> str:
         """Summarize the errors in a time span: ``60 × timeout, 11 × session busy``."""
         counts = Counter(
-            request.said or request.outcome
+            request.message or request.outcome
             for request in self.requests
             if request.outcome != OK and began <= request.due <= ended
         )
@@ -190,7 +190,7 @@ class _RowRenderer:
         path, pen_down = [], False
         for cell in self._cells:
             if cell.latency is None:
-                pen_down = pen_down and cell.outcome == NOT_ASKED  # continue the line across skipped requests
+                pen_down = pen_down and cell.outcome == SKIPPED  # continue the line across skipped requests
                 continue
             share = math.log(max(cell.latency, _MIN_LATENCY) / _MIN_LATENCY) / math.log(_MAX_LATENCY / _MIN_LATENCY)
             y = self._top + _LATENCY_BASE - _LATENCY_HEIGHT * min(share, 1.0)
@@ -264,7 +264,10 @@ class _RowRenderer:
                 if free and self._plot[0] <= span[0] and span[1] <= self._plot[1]:
                     occupied.append(span)
                     y = self._top + _RULER_TOP + _RULER_HEIGHT
-                    yield f'<text class="said" x="{at:.1f}" y="{y:g}" text-anchor="{anchor}">{escape_html(text)}</text>'
+                    yield (
+                        f'<text class="annotation" x="{at:.1f}" y="{y:g}" text-anchor="{anchor}">'
+                        f"{escape_html(text)}</text>"
+                    )
                     break
 
     def _ruler_span(self, outage: Outage) -> tuple[float, float]:

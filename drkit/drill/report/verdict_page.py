@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.html import TimeAxis, html_document, html_figures, html_list, html_table
 from drkit.common.text_format import escape_html, format_duration
-from drkit.drill.record import FAILED, NEW_PRIMARY, NOT_ASKED, OK, SESSION_BUSY, UNKNOWN, BeginEntry, ClusterEvent
+from drkit.drill.record import FAILED, NEW_PRIMARY, OK, SESSION_BUSY, SKIPPED, UNKNOWN, BeginEntry, ClusterEvent
 from drkit.drill.report import timeline, wording
 from drkit.drill.report.timeline_rows import truncate_label
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST, OTHER, PARTS
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 _STYLE = Path(__file__).with_name("page.css")
-_LEGEND = {NOT_ASKED: f"skipped: {SESSION_BUSY}"}
+_LEGEND = {SKIPPED: f"skipped: {SESSION_BUSY}"}
 OUTCOME_CLASSES = {KEPT: "good", EXCEEDED: "bad", LOST: "bad", INVALID: "warning"}
 
 WIDTH = 1080.0
@@ -79,13 +79,13 @@ class _Page:
         yield timeline.render_timeline(self._verdict, self._entries)
         yield '</div>\n<figcaption><ul class="legend">'
         outcomes = {entry.outcome for entry in self._entries if hasattr(entry, "outcome")}
-        for outcome in (name for name in (OK, NOT_ASKED, UNKNOWN, FAILED) if name in outcomes):
+        for outcome in (name for name in (OK, SKIPPED, UNKNOWN, FAILED) if name in outcomes):
             yield f'<li><i class="{outcome}"></i>{_LEGEND.get(outcome, outcome)}</li>'
         yield '<li><i class="latency"></i>latency (1 ms to 10 s, logarithmic)</li>'
         if any(series.outages for series in self._verdict.series):
             yield '<li><i class="outage"></i>outage</li><li><i class="within"></i>within its window</li>'
             yield '<li><i class="beyond"></i>beyond it</li><li><i class="window"></i>the window</li>'
-        if any(isinstance(entry, ClusterEvent) and entry.what == NEW_PRIMARY for entry in self._entries):
+        if any(isinstance(entry, ClusterEvent) and entry.type == NEW_PRIMARY for entry in self._entries):
             yield '<li><i class="promotion"></i>promoted</li>'
         yield '<li><i class="fault"></i>fault, from ▸ sent and ◆ observed to ■ reverted</li>'
         yield "</ul></figcaption>\n</figure>"
@@ -181,9 +181,9 @@ class _Page:
         rows = [
             (
                 wording.format_offset(event.at, self._origin),
-                event.who,
-                event.what,
-                ", ".join(f"{key} {value}" for key, value in event.more.items()),
+                event.subject,
+                event.type,
+                ", ".join(f"{key} {value}" for key, value in event.details.items()),
             )
             for event in sorted(events, key=lambda event: event.at)
         ]

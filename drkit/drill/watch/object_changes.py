@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from drkit.cluster.kube import fields
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.drill import record
-from drkit.drill.record import WATCH_TROUBLE
+from drkit.drill.record import WATCH_ERROR
 from drkit.providers.provider import HEALTHY
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _HASH_LABEL = "pod-template-hash"
 _SERVICE_LABEL = "kubernetes.io/service-name"
 
-GONE = "gone"
+REMOVED = "removed"
 """Detail key that marks an event caused by the removal of its object."""
 
 _MAX_ERROR_LENGTH = 400
@@ -279,11 +279,11 @@ def _diff_view(old: View | None, new: View) -> Iterator[ClusterChange]:
 def _removal_changes(old: View) -> Iterator[ClusterChange]:
     match old:
         case NodeView():
-            yield ClusterChange(record.NODE_NOT_READY, old.name, {GONE: "yes"})
+            yield ClusterChange(record.NODE_NOT_READY, old.name, {REMOVED: "yes"})
         case PodView():
             yield _pod_removed(old)
         case TargetView():
-            yield ClusterChange(record.TARGET_UNHEALTHY, old.name, {GONE: "yes"})
+            yield ClusterChange(record.TARGET_UNHEALTHY, old.name, {REMOVED: "yes"})
 
 
 def _diff_node(old: NodeView | None, new: NodeView) -> Iterator[ClusterChange]:
@@ -313,7 +313,7 @@ def _diff_pod(old: PodView | None, new: PodView) -> Iterator[ClusterChange]:
 
 
 def _pod_removed(pod: PodView) -> ClusterChange:
-    return ClusterChange(record.POD_GONE, pod.name, _pod_details(pod))
+    return ClusterChange(record.POD_REMOVED, pod.name, _pod_details(pod))
 
 
 def _pod_details(pod: PodView) -> dict[str, str]:
@@ -379,7 +379,7 @@ class ChangeWriter:
             if self._last_errors.get(subject) == line:
                 return
             self._last_errors[subject] = line
-        self.write([ClusterChange(WATCH_TROUBLE, subject, {"said": line})])
+        self.write([ClusterChange(WATCH_ERROR, subject, {"message": line})])
 
     def clear_error(self, subject: str) -> None:
         """Forget the last error for ``subject``, so that a recurrence is recorded."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 from drkit.cluster.cnpg import ROOT
 from drkit.cluster.nodes.inventory import NODES
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
-from drkit.drill.record import API_BACK, API_LOST
+from drkit.drill.record import API_LOST, API_RESTORED
 from drkit.drill.watch import object_changes
 from drkit.drill.watch.object_changes import ChangeWriter, ClusterChange, diff_views
 
@@ -211,7 +211,7 @@ class ApiServerPool:
             was_responsive, server.responsive, server.last_response = server.responsive, True, time.monotonic()
             self._changed.notify_all()
         if was_responsive is False:
-            self._writer.write([ClusterChange(API_BACK, server.api.server)])
+            self._writer.write([ClusterChange(API_RESTORED, server.api.server)])
 
     def _monitor(self) -> None:
         """Mark silent servers as lost. This has its own thread, because the polling threads may block."""
@@ -225,7 +225,7 @@ class ApiServerPool:
                     self._abort_watches(server)
                     message = server.last_error
                 self._writer.write(
-                    [ClusterChange(API_LOST, server.api.server, {"said": message} if message else {})], silence
+                    [ClusterChange(API_LOST, server.api.server, {"message": message} if message else {})], silence
                 )
 
     @staticmethod

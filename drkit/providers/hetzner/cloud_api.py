@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -103,7 +103,7 @@ class HetznerApi:
 
     def get(self, path: str, key: str) -> RawResource | None:
         """Return a resource, or None if it does not exist."""
-        with ignoring(NOT_FOUND):
+        with IgnoredErrors(NOT_FOUND):
             return dict(self.client.request("GET", path)[key])
         return None
 
@@ -167,7 +167,7 @@ class HetznerApi:
             ignore: error codes which mean that the action has already been done.
         """
         response: RawResource = {}
-        with ignoring(*ignore):
+        with IgnoredErrors(*ignore):
             response = self.client.request("POST", path, json=dict(body or {}))
         self.wait_for_actions(self._started_actions(response))
 
@@ -279,14 +279,14 @@ def convert_api_error(error: hcloud.APIException, request: str) -> ProviderFaile
     )
 
 
-@contextmanager
-def ignoring(*codes: str) -> Iterator[None]:
-    """Suppress API errors with these codes."""
-    try:
-        yield
-    except ProviderFailed as error:
-        if error.code not in codes:
-            raise
+class IgnoredErrors(AbstractContextManager[object]):
+    """Suppresses API errors with these codes."""
+
+    def __init__(self, *codes: str) -> None:
+        self._codes = codes
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, ProviderFailed) and error.code in self._codes
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, ignoring
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, IgnoredErrors
 from drkit.providers.provider import REMOVED, RETAINED, REVERTED, DnsChange, DnsRecordSet, ResourceResult
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def clean_up_records(api: HetznerApi, restore_id: str) -> Iterator[ResourceResul
                 rrset.update_rrset(labels=naming.unmark_created(labels))
                 yield _result(zone, rrset, RETAINED)
                 continue
-            with ignoring(NOT_FOUND):  # the retry of a request whose response was lost
+            with IgnoredErrors(NOT_FOUND):  # the retry of a request whose response was lost
                 api.wait_for_actions([rrset.delete_rrset().action])
             yield _result(zone, rrset, REMOVED)
         for rrset in zone.get_rrset_all(label_selector=f"{naming.CHANGED_BY}=={restore_id}"):
@@ -104,7 +104,7 @@ def _find_zone(api: HetznerApi, name: str) -> tuple[BoundZone, str]:
 
 
 def _find_rrset(zone: BoundZone, name: str, kind: str) -> BoundZoneRRSet | None:
-    with ignoring(NOT_FOUND):
+    with IgnoredErrors(NOT_FOUND):
         return zone.get_rrset(name, cast("ZoneRRSetType", kind))
     return None
 

@@ -146,11 +146,11 @@ class HetznerPower:
         return PowerControlSpec("hetzner", {"token": self._token, "endpoint": self._endpoint})
 
     def _script_steps(self, revert: ProviderRevert) -> Iterator[str]:
-        if not revert.leads:
+        if not revert.attachments:
             yield _POWER_ON_SCRIPT.format(
                 url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server)['id']}")
             )
-        for attachment in revert.leads:
+        for attachment in revert.attachments:
             url, body = f"{self._endpoint}{self._balancer_path(attachment)}", json.dumps(dict(attachment.target))
             yield _ATTACH_SCRIPT.format(url=shlex.quote(url), body=shlex.quote(body), already=_TARGET_EXISTS)
 

@@ -161,7 +161,7 @@ def test_drill_measures_the_outage_and_releases_the_lease(world: DrillCluster, o
     [
         ('"probe":"page"', {"steady": "10m"}),
         ('"phase":"confirmed"', {"lasts": "10m"}),
-        ('"phase":"undone"', {}),
+        ('"phase":"reverted"', {}),
     ],
     ids=["steady state", "fault", "settling"],
 )

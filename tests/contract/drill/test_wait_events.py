@@ -64,7 +64,7 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         until(lambda: not pod.find_leftovers(), 30, 0.1)
     (event,) = record.read_record(recorder.path)
     assert isinstance(event, record.ClusterEvent)
-    more = dict(event.more)
+    more = dict(event.details)
     assert waited - 1 < float(more.pop("seconds")) <= event.at
-    assert (event.what, event.who) == (record.WAIT_ENDED, "postgres/db")
+    assert (event.type, event.subject) == (record.WAIT_ENDED, "postgres/db")
     assert more == {"instance": "db-2", "clients": record.PROBES, "event": SYNC_REP}

@@ -18,7 +18,15 @@ from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, P
 from drkit.drill.faults import factory, revert_timer
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import FaultAssessment, FaultContext
-from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, RevertNote, list_notes, note_path, write_note
+from drkit.drill.faults.watchdog import (
+    HostWatchdog,
+    LocalWatchdog,
+    RevertNote,
+    list_notes,
+    note_path,
+    read_note,
+    write_note,
+)
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.drill.safety.collect_preconditions import find_mismatched_servers
@@ -26,7 +34,7 @@ from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.hetzner_power import HetznerPower
-from drkit.providers.power_control import ProviderRevert, revert_from_json
+from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
 from tests.contract.faults.conftest import RUN
 from tests.contract.hetzner.restore_steps import TOKEN
@@ -191,7 +199,7 @@ def test_watchdog_must_reach_the_provider(power: HetznerPower, monkeypatch: pyte
     note = RevertNote("n", CLUSTER, "power-off", ProviderRevert(TARGET_NODE), "elsewhere")
     watchdog = HostWatchdog(LocalNode("elsewhere"))
     assert watchdog.find_obstacle(note, power) == ""
-    remote = power.revert_script(note.recall)
+    remote = power.revert_script(note.original)
     assert remote is not None
     monkeypatch.setattr(power, "revert_script", lambda _: replace(remote, address="http://127.0.0.1:1/v1"))
     assert "cannot reach http://127.0.0.1:1/v1" in watchdog.find_obstacle(note, power)
@@ -343,13 +351,13 @@ def test_reset_uses_the_hetzner_action(power: HetznerPower, api: HetznerStandIn)
     }
 
 
-def test_revert_data_round_trips_through_json_without_token(power: HetznerPower) -> None:
-    recall = ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE))
-    text = json.dumps(recall.as_json())
-    assert revert_from_json(json.loads(text)) == recall
-    assert TOKEN not in text
-    with pytest.raises(ValueError, match="invalid revert description"):
-        revert_from_json({"server": TARGET_NODE})
+def test_revert_note_round_trips_without_token(power: HetznerPower) -> None:
+    note = RevertNote("saved", "cluster", "detach", ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE)))
+    path = write_note(note)
+    assert read_note(note.name) == note
+    assert TOKEN not in path.read_text()
+    path.write_text(json.dumps({"name": note.name}))
+    assert read_note(note.name) is None
 
 
 def test_provider_can_be_recreated_from_its_access_data(power: HetznerPower) -> None:

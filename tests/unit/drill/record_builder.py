@@ -255,8 +255,8 @@ class RecordBuilder:
             FaultPhase(sent, 0, record.SENT),
             FaultPhase(sent + 0.3, 0, record.ACKNOWLEDGED, "power-off accepted"),
             FaultPhase(sent + 1.1, 0, record.CONFIRMED, "the host does not answer"),
-            FaultPhase(undone - 0.5, 0, record.UNDOING),
-            FaultPhase(undone, 0, record.UNDONE, "powered on"),
+            FaultPhase(undone - 0.5, 0, record.REVERTING),
+            FaultPhase(undone, 0, record.REVERTED, "powered on"),
         ]
 
     def _steady(self) -> list[SteadyStateCheck]:

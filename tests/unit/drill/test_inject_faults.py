@@ -40,7 +40,7 @@ def phases(path: Path) -> list[tuple[int, str]]:
     return [(entry.injection, entry.phase) for entry in read_record(path) if isinstance(entry, FaultPhase)]
 
 
-ALL_PHASES = ["armed", "sent", "acknowledged", "confirmed", "undoing", "undone"]
+ALL_PHASES = ["armed", "sent", "acknowledged", "confirmed", "reverting", "reverted"]
 
 
 def test_fault_passes_through_all_phases_in_order(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_fault_passes_through_all_phases_in_order(tmp_path: Path) -> None:
         wait_until_done(injector)
     assert [phase for _, phase in phases(tmp_path / "record")] == ALL_PHASES
     times = {entry.phase: entry.at for entry in read_record(tmp_path / "record") if isinstance(entry, FaultPhase)}
-    assert times["undoing"] - times["sent"] >= INJECTION.lasts
+    assert times["reverting"] - times["sent"] >= INJECTION.lasts
     assert not fault.on
     assert not injector.errors
 
@@ -171,7 +171,7 @@ def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
         injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
     assert (1, "sent") not in phases(tmp_path / "record")
-    assert {(0, "undone"), (1, "undone")} <= set(phases(tmp_path / "record"))
+    assert {(0, "reverted"), (1, "reverted")} <= set(phases(tmp_path / "record"))
 
 
 def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_confirmation_is_retried_on_unreachable_node(
         for entry in read_record(tmp_path / "record")
         if isinstance(entry, FaultPhase) and entry.phase.endswith("firmed")
     )
-    assert (confirmation.phase, "no way in" in confirmation.said) == (last, last == "unconfirmed")
+    assert (confirmation.phase, "no way in" in confirmation.message) == (last, last == "unconfirmed")
 
 
 def test_confirmation_timeout_starts_after_injection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -276,9 +276,9 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
         injector.start()
         wait_until_done(injector)
     messages = [
-        entry.said
+        entry.message
         for entry in read_record(tmp_path / "record")
-        if isinstance(entry, FaultPhase) and entry.phase == "undone"
+        if isinstance(entry, FaultPhase) and entry.phase == "reverted"
     ]
     assert messages == ["reverted by an earlier attempt whose response was lost"]
 
@@ -289,7 +289,7 @@ def test_failed_revert_is_reported(tmp_path: Path) -> None:
         injector.start()
         wait_until_done(injector)
     assert [str(error) for error in injector.errors] == ["gone"]
-    assert (0, "undone") not in phases(tmp_path / "record")
+    assert (0, "reverted") not in phases(tmp_path / "record")
 
 
 def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -322,7 +322,7 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
     assert not any(fault.on or fault.armed for fault in faults)
 
 
-@pytest.mark.parametrize("lost", ["armed", "sent", "acknowledged", "undoing"])
+@pytest.mark.parametrize("lost", ["armed", "sent", "acknowledged", "reverting"])
 def test_faults_are_reverted_when_record_disk_is_full(tmp_path: Path, lost: str) -> None:
     faults = [FakeFault(), FakeFault()]
 
@@ -342,7 +342,7 @@ def test_faults_are_reverted_when_record_disk_is_full(tmp_path: Path, lost: str)
             wait_until_done(injector)
         injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
-    assert lost in {"armed", "undoing"} or "No space left" in str(injector.errors[0])
+    assert lost in {"armed", "reverting"} or "No space left" in str(injector.errors[0])
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")

@@ -124,7 +124,7 @@ def run_and_read(path: Path, cluster: FakeCluster, drill: Drill = DRILL) -> list
 
 def entry_labels(kind: type, entries: list[RecordEntry]) -> list[str]:
     """Return the identifying field of each entry of one type, in order."""
-    names = {FaultPhase: "phase", EndEntry: "how", SteadyStateCheck: "when"}
+    names = {FaultPhase: "phase", EndEntry: "outcome", SteadyStateCheck: "when"}
     return [str(getattr(entry, names[kind])) for entry in entries if isinstance(entry, kind)]
 
 
@@ -134,7 +134,7 @@ def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
     assert isinstance(entries[0], BeginEntry)
     assert entry_labels(SteadyStateCheck, entries) == [BEFORE, AFTER]
     assert all(entry.holds for entry in entries if isinstance(entry, SteadyStateCheck))
-    assert entry_labels(FaultPhase, entries) == ["armed", "sent", "acknowledged", "confirmed", "undoing", "undone"]
+    assert entry_labels(FaultPhase, entries) == ["armed", "sent", "acknowledged", "confirmed", "reverting", "reverted"]
     assert isinstance(entries[-2], InstanceRows)
     assert entry_labels(EndEntry, entries) == ["done"]
     requests = [entry for entry in entries if isinstance(entry, ProbeResult)]
@@ -162,7 +162,7 @@ def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
 def test_no_fault_is_injected_into_unhealthy_cluster(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", FakeCluster(problems=["node w2 is not ready"]))
     assert entry_labels(FaultPhase, entries) == []
-    assert [entry.said for entry in entries if isinstance(entry, SteadyStateCheck)] == ["node w2 is not ready"]
+    assert [entry.message for entry in entries if isinstance(entry, SteadyStateCheck)] == ["node w2 is not ready"]
 
 
 def test_probes_are_rechecked_after_slow_health_check(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
     cluster.fault = Breaks()
     entries = run_and_read(tmp_path / "record", cluster)
     after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
-    assert (after.when, after.holds, after.said) == (AFTER, False, "node w1 is not ready")
+    assert (after.when, after.holds, after.message) == (AFTER, False, "node w1 is not ready")
 
 
 @pytest.mark.usefixtures("own_programs")

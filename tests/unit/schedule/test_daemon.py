@@ -401,4 +401,4 @@ def _served(daemon: Daemon, shared: SchedulerContext) -> datetime | None:
     """Return the last due time that was handled, or None while the job runs."""
     daemon.resync()
     found = shared.store.get("job")
-    return None if found is None or found.running is not None else found.served
+    return None if found is None or found.running is not None else found.handled_until

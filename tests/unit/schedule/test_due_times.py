@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.config.time_formats import validate_cron
-from drkit.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_served, due_since, next_due_time
+from drkit.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_handled_until, due_since, next_due_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
 MOMENTS = st.datetimes(datetime(2020, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - bounds
@@ -128,26 +128,26 @@ def test_half_hourly_job_ignores_daylight_saving_changes() -> None:
 @given(LINES, ZONES, MOMENTS, st.lists(st.floats(-3, 72), min_size=1, max_size=12))
 def test_clock_changes_neither_repeat_nor_lose_runs(text: str, zone: str, begin: datetime, hours: list[float]) -> None:
     """The clock may stand still, jump ahead, or go back by up to three hours."""
-    times, served, now, latest = CronSchedule(text, zone), begin, begin, begin
+    times, handled_until, now, latest = CronSchedule(text, zone), begin, begin, begin
     runs: list[datetime] = []
     for step in hours:
         now = max(now + timedelta(hours=step), latest - CLOCK_CORRECTION)
         latest = max(latest, now)
-        served = clamp_served(served, now)
-        while (found := due_since(times, served, now)) is not None:
-            assert served < found.at <= now
+        handled_until = clamp_handled_until(handled_until, now)
+        while (found := due_since(times, handled_until, now)) is not None:
+            assert handled_until < found.at <= now
             runs.append(found.at)
-            served = found.at
+            handled_until = found.at
     assert runs == sorted(set(runs))
-    assert next_due_time(times, served) > latest
+    assert next_due_time(times, handled_until) > latest
     assert next_due_time(times, begin) > latest or runs
 
 
 @given(LINES, ZONES, MOMENTS, st.integers(4, 24 * 365 * 10))
 def test_correcting_a_clock_far_ahead_does_not_stop_a_job(text: str, zone: str, now: datetime, hours: int) -> None:
-    served = now + timedelta(hours=hours)
-    assert due_since(CronSchedule(text, zone), clamp_served(served, now), now) is None
-    assert next_due_time(CronSchedule(text, zone), clamp_served(served, now)) == next_due_time(
+    handled_until = now + timedelta(hours=hours)
+    assert due_since(CronSchedule(text, zone), clamp_handled_until(handled_until, now), now) is None
+    assert next_due_time(CronSchedule(text, zone), clamp_handled_until(handled_until, now)) == next_due_time(
         CronSchedule(text, zone), now
     )
 

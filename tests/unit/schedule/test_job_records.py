@@ -88,7 +88,7 @@ def test_only_transient_failures_are_retried(status: int, job: ScheduledJob, aga
 def test_transient_flag_of_the_error_decides_on_retry() -> None:
     """A dropped connection and a wrong password both exit with 3."""
     for transient in (True, False):
-        result = _ended(MONDAY, MONDAY, JobOutcome.FAILED, 3).model_copy(update={"passes": transient})
+        result = _ended(MONDAY, MONDAY, JobOutcome.FAILED, 3).model_copy(update={"transient": transient})
         state = job_records.mark_finished(
             job_records.mark_started(_new_record(), DueRun(MONDAY, 1), MONDAY), JOB, result
         )
@@ -109,7 +109,7 @@ def test_run_lost_in_a_machine_crash_is_repeated_only_once() -> None:
         running = job_records.mark_started(state, DueRun(MONDAY, 1), MONDAY)
         assert running.running is not None
         state = job_records.mark_finished(running, JOB, job_records.crashed_run(running.running, MONDAY + MINUTE))
-        assert (state.cut_short, job_records.pending_run(state, MONDAY + 2 * MINUTE) is not None) == (crashes, due)
+        assert (state.crashes, job_records.pending_run(state, MONDAY + 2 * MINUTE) is not None) == (crashes, due)
     assert state.failures == 2
     assert state.last is not None
     assert state.last.outcome is JobOutcome.CRASHED

@@ -48,7 +48,7 @@ def fail_requests(
     """Mark the requests with these numbers as failed."""
     return edit_requests(
         entries,
-        lambda request: replace(request, outcome=FAILED, said=error) if request.number in numbers else request,
+        lambda request: replace(request, outcome=FAILED, message=error) if request.number in numbers else request,
         probe,
     )
 

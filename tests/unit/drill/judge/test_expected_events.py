@@ -14,7 +14,7 @@ from drkit.drill.record import (
     POD_DELETED,
     POD_NOT_READY,
     POD_READY,
-    WATCH_TROUBLE,
+    WATCH_ERROR,
 )
 from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
@@ -144,7 +144,7 @@ def test_observation_time_is_used_if_precise_or_timestamp_is_implausible(within:
 def test_watch_error_is_noted_once() -> None:
     drill = page_drill()
     for after in (1.0, 2.0):
-        drill.event(after, WATCH_TROUBLE, "pods", said="forbidden")
+        drill.event(after, WATCH_ERROR, "pods", message="forbidden")
     verdict = judge_record(drill.entries())
     assert (verdict.outcome, verdict.notes) == (
         KEPT,
@@ -155,8 +155,8 @@ def test_watch_error_is_noted_once() -> None:
 @pytest.mark.parametrize(
     ("ended", "outcome", "said"),
     [
-        ({"status": "0", "said": "20261122T024512Z-abc"}, KEPT, ""),
-        ({"status": "3", "said": "database/shop: gone"}, EXCEEDED, "failed with exit code 3: database/shop: gone"),
+        ({"status": "0", "message": "20261122T024512Z-abc"}, KEPT, ""),
+        ({"status": "3", "message": "database/shop: gone"}, EXCEEDED, "failed with exit code 3: database/shop: gone"),
         ({"status": "-9"}, EXCEEDED, "failed with exit code -9"),
         (None, INVALID, "concurrent backup was not recorded"),
     ],

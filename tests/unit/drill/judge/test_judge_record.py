@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -15,6 +15,9 @@ from drkit.drill.record import FORMAT, BeginEntry, InstanceRows, ProbeResult, Re
 from drkit.drill.verdict import INVALID, KEPT
 from tests.unit.drill.judge.record_edits import page_drill
 from tests.unit.drill.record_builder import typical_drill
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 def test_file_gives_same_verdict_as_its_entries(tmp_path: Path) -> None:
@@ -60,8 +63,8 @@ def test_newer_format_is_rejected_with_drkit_version(tmp_path: Path) -> None:
         (b"", "it has no begin"),
         (b"\x00\xff\n", "it has no begin"),
         (b'["begin"]\n', "it has no begin"),
-        (b'{"entry":"begin","format":1}\n', "it has no begin"),
-        (b'{"entry":"end","at":1.0,"how":"done"}\n', "it has no begin"),
+        (b'{"entry":"begin","format":2}\n', "it has no begin"),
+        (b'{"entry":"end","at":1.0,"outcome":"done"}\n', "it has no begin"),
     ],
 )
 def test_file_without_begin_entry_is_rejected(tmp_path: Path, text: bytes, says: str) -> None:
@@ -134,24 +137,3 @@ def test_malformed_row_ranges_are_skipped_or_rejected(tmp_path: Path, ranges: li
             judge_file(path)
     else:
         assert judge_file(path) == judge_record(drill.entries())
-
-
-def test_record_from_older_drkit_keeps_its_verdict() -> None:
-    old = Path(__file__).with_name("old")
-    actual = json.loads(json.dumps(judge_file(old / "format-1.jsonl").as_json()))
-    assert [series.pop("not_asked") for series in actual["series"]] == [0] * 5
-    assert actual.pop("stand_ins") == []
-    assert actual.pop("unsound") is False
-    assert {outage.pop("hidden") for series in actual["series"] for outage in series["outages"]} == {0.0}
-    assert {outage.pop("said") for series in actual["series"] for outage in series["outages"]} == {
-        "timeout (6)",
-        "timeout (4)",
-    }
-    expected = json.loads((old / "format-1.verdict.json").read_text())
-    # The record has no request paths, so no event can be tied to a probe.
-    parts = [part for series in actual["series"] for outage in series["outages"] for part in outage.pop("parts")]
-    assert {part["name"] for part in parts} == {"not explained"}
-    for series in expected["series"]:
-        for outage in series["outages"]:
-            del outage["parts"]
-    assert actual == expected

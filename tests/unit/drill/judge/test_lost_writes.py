@@ -136,7 +136,7 @@ def test_unreachable_instance_invalidates_run_only_if_durability_is_required() -
 
 def test_latest_result_of_an_instance_is_used() -> None:
     drill = _write_drill().instance(FIRST, "primary").instance(SECOND, "replica")
-    failed_read = InstanceRows(42.5, WRITE, SECOND, "replica", said="it is starting")
+    failed_read = InstanceRows(42.5, WRITE, SECOND, "replica", message="it is starting")
     assert judge_record([failed_read, *drill.entries()]).outcome == KEPT
 
 

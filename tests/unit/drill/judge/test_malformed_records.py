@@ -91,7 +91,7 @@ def test_any_field_value_gives_safe_report_or_usage_error(
     [
         b"[" * 100_000,
         b'{"entry":"begin","more":' + b"[" * 100_000,
-        b'{"entry":"asked","at":' + b"9" * 5000 + b"}",
+        b'{"entry":"request","at":' + b"9" * 5000 + b"}",
         b"x" * (MAX_LINE_BYTES + 10),
         b'{"entry":["begin"]}',
         b'{"entry":"rows","at":1.0,"probe":"w","instance":"i","role":"primary","ranges":7}',
@@ -146,7 +146,7 @@ def test_revert_before_injection_invalidates_run() -> None:
     entries = edit_entries(
         page_drill().entries(),
         FaultPhase,
-        lambda entry: replace(entry, at=2.0) if entry.phase == record.UNDONE else entry,
+        lambda entry: replace(entry, at=2.0) if entry.phase == record.REVERTED else entry,
     )
     assert has_reason(judge_record(entries), "was reverted before it was sent: the record is damaged")
 

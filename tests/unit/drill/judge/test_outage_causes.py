@@ -21,7 +21,7 @@ def explain(
     """Return the parts of an outage whose requests time out at first and fail with ``error`` from ``since`` on."""
     drill.probe("it", kind, window=None, outages=[(0, end)])
     drill.requests = [
-        replace(request, said=error) if request.said and request.due >= drill.fault_at + since else request
+        replace(request, message=error) if request.message and request.due >= drill.fault_at + since else request
         for request in drill.requests
     ]
     return next(series for series in judge_record(drill.entries()).series if series.probe == "it").outages[0].parts

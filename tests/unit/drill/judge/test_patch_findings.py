@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.record import PATCHES_SEEN
+from drkit.drill.record import PATCHES_CHECKED
 from drkit.drill.report import wording
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
@@ -19,12 +19,12 @@ LOST = "Deployment kube-system/coredns (spec.replicas)"
     [
         ({"declared": "2", "before": "2"}, KEPT, ""),
         ({"declared": "2", "before": "2", "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
-        ({"declared": "2", "before": "2", "said": "the API is away"}, INVALID, "the API is away"),
+        ({"declared": "2", "before": "2", "message": "the API is away"}, INVALID, "the API is away"),
         ({"declared": "two"}, KEPT, ""),
     ],
 )
 def test_lost_patch_fails_drill_and_failed_check_invalidates_it(more: dict[str, str], outcome: str, said: str) -> None:
-    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", **more)
+    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", **more)
     verdict = judge_record(drill.entries())
     assert verdict.outcome == outcome
     assert not said or has_reason(verdict, said)
@@ -42,7 +42,7 @@ def test_missing_patch_check_invalidates_run() -> None:
 
 
 def test_previously_missing_or_undeclared_patches_are_noted() -> None:
-    some = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", declared="3", before="1")
+    some = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="3", before="1")
     assert has_note(judge_record(some.entries()), "2 of 3 declared patches were missing before the drill")
-    none = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_SEEN, "patches", declared="0", before="0")
+    none = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="0", before="0")
     assert has_note(judge_record(none.entries()), "no patches are declared")

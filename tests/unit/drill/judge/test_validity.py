@@ -16,10 +16,10 @@ from drkit.drill.record import (
     DONE,
     INTERRUPTED,
     NOTHING_TO_REVERT,
+    REVERTED,
     SENT,
     TUNNEL,
     UNCONFIRMED,
-    UNDONE,
     BeginEntry,
     EndEntry,
     FaultPhase,
@@ -49,7 +49,11 @@ def _set_initial_steady_state(entries: list[RecordEntry], *, holds: bool | None)
         entries,
         SteadyStateCheck,
         lambda entry: (
-            entry if entry.when != BEFORE else None if holds is None else replace(entry, holds=holds, said="w2 is down")
+            entry
+            if entry.when != BEFORE
+            else None
+            if holds is None
+            else replace(entry, holds=holds, message="w2 is down")
         ),
     )
 
@@ -58,7 +62,7 @@ def test_fault_that_ended_early_invalidates_run() -> None:
     entries = edit_entries(
         page_drill().entries(),
         FaultPhase,
-        lambda entry: replace(entry, said=NOTHING_TO_REVERT) if entry.phase == UNDONE else entry,
+        lambda entry: replace(entry, message=NOTHING_TO_REVERT) if entry.phase == REVERTED else entry,
     )
     verdict = judge_record(entries)
     assert verdict.outcome == INVALID
@@ -101,7 +105,9 @@ def test_tunnel_failure_next_to_outage_invalidates_run_if_result_is_ambiguous(
 
 def test_host_suspend_invalidates_run() -> None:
     """The monotonic clock stops during suspend, which would shorten outages."""
-    verdict = judge_record(edit_entries(page_drill().entries(), ProberUsage, lambda entry: replace(entry, asleep=30.0)))
+    verdict = judge_record(
+        edit_entries(page_drill().entries(), ProberUsage, lambda entry: replace(entry, suspended_seconds=30.0))
+    )
     assert (verdict.outcome, verdict.reasons[0][:36]) == (INVALID, "this machine was suspended for 30 s:")
 
 
@@ -114,7 +120,7 @@ def test_record_without_end_is_invalid() -> None:
 @pytest.mark.parametrize("how", [INTERRUPTED, BROKEN])
 def test_interrupted_or_failed_drill_is_invalid(how: str) -> None:
     verdict = judge_record(
-        edit_entries(page_drill().entries(), EndEntry, lambda entry: replace(entry, how=how, said="by a signal"))
+        edit_entries(page_drill().entries(), EndEntry, lambda entry: replace(entry, outcome=how, message="by a signal"))
     )
     assert verdict.reasons == (f"the drill was {how}: by a signal",)
 
@@ -197,7 +203,7 @@ def test_every_fault_must_be_confirmed() -> None:
     assert isinstance(begin, BeginEntry)
     injections = (*begin.drill["injections"], {"fault": "reset", "target": "k3s-w2", "after": 3.0, "lasts": 1.0})
     entries = [replace(begin, drill={**begin.drill, "injections": injections}), *others]
-    second = [FaultPhase(drill.fault_at + 3, 1, SENT), FaultPhase(drill.fault_at + 5, 1, UNDONE)]
+    second = [FaultPhase(drill.fault_at + 3, 1, SENT), FaultPhase(drill.fault_at + 5, 1, REVERTED)]
     assert judge_record([*entries, *second]).reasons == ("reset of k3s-w2 was sent and never confirmed",)
     verdict = judge_record([*entries, *second, FaultPhase(drill.fault_at + 4, 1, CONFIRMED)])
     assert (verdict.outcome, [fault.observed for fault in verdict.faults]) == (KEPT, [13.1, 16.0])
@@ -210,7 +216,7 @@ def test_confirmation_after_timeout_is_ignored() -> None:
 
 def test_unreverted_fault_invalidates_run() -> None:
     verdict = judge_record(
-        edit_entries(page_drill().entries(), FaultPhase, lambda entry: None if entry.phase == UNDONE else entry)
+        edit_entries(page_drill().entries(), FaultPhase, lambda entry: None if entry.phase == REVERTED else entry)
     )
     assert has_reason(verdict, "never reverted")
 

@@ -105,7 +105,7 @@ def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
     numbers = sorted([result.number for result in results] + [request.number for request in skipped])
     assert numbers == list(range(len(numbers))), "each question is accounted for"
     for skip in skipped:
-        blocking = next(sent for sent in results if sent.number == skip.behind)
+        blocking = next(sent for sent in results if sent.number == skip.blocked_by)
         assert blocking.due < skip.due <= skip.at <= blocking.at, "it was that one's answer that was waited for"
     assert len(skipped) >= 2 * (len(results) - 1)
 

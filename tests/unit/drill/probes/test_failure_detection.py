@@ -57,7 +57,7 @@ class ManualDrill:
             self._recorder.write(FaultPhase(self._recorder.at(), 0, phase, "seen"))
 
     def record_revert(self) -> None:
-        for phase in (record.UNDOING, record.UNDONE):
+        for phase in (record.REVERTING, record.REVERTED):
             self._recorder.write(FaultPhase(self._recorder.at(), 0, phase))
         self._recorder.write(SteadyStateCheck(self._recorder.at(), record.AFTER, holds=True))
 

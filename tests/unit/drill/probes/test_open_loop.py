@@ -151,7 +151,7 @@ def test_closing_database_session_fails_one_request(tmp_path: Path) -> None:
         return probing.results(session=True)
 
     results = asyncio.run(scenario())
-    assert [result.said for result in results if result.outcome != OK] == ["session ended"]
+    assert [result.message for result in results if result.outcome != OK] == ["session ended"]
 
 
 def test_late_response_is_not_matched_to_next_request(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_late_response_is_not_matched_to_next_request(tmp_path: Path) -> None:
         return probing.results(), before
 
     results, _ = asyncio.run(scenario())
-    assert {result.said for result in results} <= {"", "timeout"}
+    assert {result.message for result in results} <= {"", "timeout"}
 
 
 def test_row_numbers_are_unique_and_contiguous_across_series(tmp_path: Path) -> None:

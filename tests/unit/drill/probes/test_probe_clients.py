@@ -82,7 +82,7 @@ class ProbeClientSuite(ABC):
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
                     await probing.wait_for_outcome(OK, 5)
                 for result in probing.results():
-                    assert (result.outcome, result.said) == (OK, "")
+                    assert (result.outcome, result.message) == (OK, "")
                     assert result.due <= result.sent <= result.at
                 if isinstance(target, Target):
                     assert target.connections == len(probing.results(session=False)) + 1, "and one that is kept"
@@ -96,7 +96,7 @@ class ProbeClientSuite(ABC):
                 kind = self.kind(target.port)
                 await target.stop()
                 async with run_probes(tmp_path / "record", {"p": kind}, timeout=20.0) as probing:
-                    assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
+                    assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
                 await target.start()
 
         asyncio.run(scenario())
@@ -108,7 +108,7 @@ class ProbeClientSuite(ABC):
                 await target.set_mode(SILENT)
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
                     results = await probing.wait_for_outcome(FAILED)
-                assert {result.said for result in results} == {"timeout"}
+                assert {result.message for result in results} == {"timeout"}
                 assert all(result.at - result.due >= TIMEOUT for result in results)
                 assert all(result.sent - result.due < TIMEOUT for result in results), "none waits for those before"
 
@@ -121,7 +121,7 @@ class ProbeClientSuite(ABC):
                 await target.set_mode(TRUNCATED)
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
                     results = await probing.wait_for_outcome(self.truncated_outcome)
-                assert {result.said for result in results} <= {"closed", "reset", "invalid DNS"}
+                assert {result.message for result in results} <= {"closed", "reset", "invalid DNS"}
 
         asyncio.run(scenario())
 
@@ -131,7 +131,7 @@ class ProbeClientSuite(ABC):
             async with self.target() as target:
                 await target.set_mode(ERROR)
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
-                    assert {result.said for result in await probing.wait_for_outcome(FAILED)} == {self.error}
+                    assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {self.error}
 
         asyncio.run(scenario())
 
@@ -174,7 +174,7 @@ class TestHttp(ProbeClientSuite):
                 run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
             ):
                 results = await probing.wait_for_outcome(outcome)
-                assert {result.said for result in results} == {"" if outcome == OK else "301 to https"}
+                assert {result.message for result in results} == {"" if outcome == OK else "301 to https"}
 
         asyncio.run(scenario())
 

@@ -128,7 +128,7 @@ def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, 
         process_info = command_line(prober.pid), environment(prober.pid)
         until(lambda: read_results(recorder.path, "r"))
     assert "secret-word" not in str(process_info)
-    assert "28P01" in read_results(recorder.path, "r")[0].said
+    assert "28P01" in read_results(recorder.path, "r")[0].message
     assert "secret-word" not in recorder.path.read_text()
 
 
@@ -186,5 +186,5 @@ def test_many_hanging_requests_do_not_exhaust_descriptors(recorder: Recorder) ->
             recorder.path, recorder.start, [ConfiguredProbe(probe, TcpRequest(address, "a", "a")), control()]
         ):
             until(lambda: len(read_results(recorder.path, "t")) > 100)
-    assert {result.said for result in read_results(recorder.path, "t")} == {"timeout"}
+    assert {result.message for result in read_results(recorder.path, "t")} == {"timeout"}
     assert {result.outcome for result in read_results(recorder.path, "control")} == {OK}

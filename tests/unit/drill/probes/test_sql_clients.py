@@ -80,7 +80,7 @@ def test_write_interrupted_by_server_crash_is_unknown(probed: LabPostgres, tmp_p
 
     results = asyncio.run(scenario())
     unknown = [result for result in results if result.outcome == UNKNOWN]
-    assert any(result.said in {"closed", "reset"} or result.said.startswith("57P02") for result in unknown)
+    assert any(result.message in {"closed", "reset"} or result.message.startswith("57P02") for result in unknown)
     assert {True, False} == {result.session for result in unknown}
     stored = set(stored_rows(probed))
     assert {result.row for result in results if result.outcome == OK} <= stored
@@ -100,7 +100,7 @@ def test_write_that_times_out_after_sending_is_unknown(probed: LabPostgres, tmp_
         return probing.results()
 
     results = asyncio.run(scenario())
-    assert {result.said for result in results if result.outcome == UNKNOWN} == {"timeout"}
+    assert {result.message for result in results if result.outcome == UNKNOWN} == {"timeout"}
     # The probe must not cancel the statement, so the server commits it once the lock is released.
     sent = {result.row for result in results if result.outcome in {OK, UNKNOWN}}
     until(lambda: sent <= set(stored_rows(probed)), every=0.1)
@@ -115,7 +115,7 @@ def probe_errors(path: Path, config: SqlRequest) -> set[str]:
         ) as probing:
             return await probing.wait_for_outcome(FAILED, 1)
 
-    return {result.said for result in asyncio.run(scenario())}
+    return {result.message for result in asyncio.run(scenario())}
 
 
 def test_wrong_password_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
@@ -169,4 +169,4 @@ def test_server_certificate_is_verified(
 
     results = asyncio.run(scenario())
     for prefix in expected:
-        assert all(answer.said.startswith(prefix) for answer in results)
+        assert all(answer.message.startswith(prefix) for answer in results)

@@ -54,7 +54,7 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
             until(lambda: len(read_results(recorder.path, "t")) > 10)
             assert {result.outcome for result in read_results(recorder.path, "t")} == {OK}
             cut_connection(node)
-            until(lambda: [result for result in read_results(recorder.path, "t") if result.said == TUNNEL])
+            until(lambda: [result for result in read_results(recorder.path, "t") if result.message == TUNNEL])
             broken_at = recorder.at()
             until(
                 lambda: (
@@ -67,7 +67,7 @@ def test_broken_tunnel_is_reported_and_reopened(node: SshNode, tmp_path: Path) -
                 )
             )
         assert tunnels.addresses["db"] != before
-    errors = {result.said for result in read_results(recorder.path, "t")}
+    errors = {result.message for result in read_results(recorder.path, "t")}
     assert errors <= {"", TUNNEL, "reset", "closed", "session ended"}
 
 
@@ -76,7 +76,7 @@ def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_pat
         tunnels.open("db", [node], "127.0.0.1", 1)
         with start_prober(recorder.path, recorder.start, [tunneled_probe("t", "db")], tunnels):
             until(lambda: len(read_results(recorder.path, "t")) > 5)
-    assert {result.said for result in read_results(recorder.path, "t")} <= {"closed", "reset"}
+    assert {result.message for result in read_results(recorder.path, "t")} <= {"closed", "reset"}
 
 
 def test_tunnel_uses_first_reachable_node(node: SshNode, box: BorgServer) -> None:

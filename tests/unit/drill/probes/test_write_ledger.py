@@ -79,7 +79,7 @@ def test_ranges_and_duplicates_are_read_per_run_and_probe(
         ("v", "main-db-1", "primary"),
     ]
     assert row_sets[0].ranges == ((0, 2), (7, 7))
-    assert row_sets[0].twice == {"2": 2}
+    assert row_sets[0].duplicates == {"2": 2}
     assert row_sets[1].ranges == ((5, 5),)
 
 
@@ -93,9 +93,9 @@ def test_unreadable_instance_is_recorded_with_reason(probed: LabPostgres, record
     row_sets = {
         row_set.instance: row_set for row_set in read_all_instances(recorder, "run", ["w"], instances, timeout=0)
     }
-    assert "refused" in row_sets["gone"].said
-    assert "does not exist" in row_sets["empty"].said
-    assert row_sets["there"].said == ""
+    assert "refused" in row_sets["gone"].message
+    assert "does not exist" in row_sets["empty"].message
+    assert row_sets["there"].message == ""
 
 
 def test_unreachable_instance_is_retried(probed: LabPostgres, recorder: Recorder) -> None:
@@ -112,7 +112,7 @@ def test_unreachable_instance_is_retried(probed: LabPostgres, recorder: Recorder
             return access.connect()
 
     (rows,) = read_all_instances(recorder, "run", ["w"], [LedgerInstance("main-db-1", Starting())], timeout=30)
-    assert (rows.role, rows.said) == ("primary", "")
+    assert (rows.role, rows.message) == ("primary", "")
 
 
 def test_replica_is_read_only_after_catching_up(probed: LabPostgres, replica: Dsn, recorder: Recorder) -> None:
@@ -129,7 +129,7 @@ def test_replica_is_read_only_after_catching_up(probed: LabPostgres, replica: Ds
         primary.execute(ROW, (1,))
         lagging = read_all_instances(recorder, "run", ["w"], instances, timeout=0)
         assert [(row_set.role, row_set.ranges) for row_set in lagging] == [("primary", ((0, 1),)), ("replica", ())]
-        assert "has not caught up" in lagging[1].said
+        assert "has not caught up" in lagging[1].message
         resuming = threading.Timer(0.5, standby.execute, ["select pg_wal_replay_resume()"])
         resuming.start()
         resumed = read_all_instances(recorder, "run", ["w"], instances, timeout=30)

@@ -37,7 +37,7 @@ RUN = "20261122T024500Z-worker-with-primary-down"
 SCENARIO = "worker-with-primary-down"
 TITLE = "EXAMPLE, made-up figures: the worker with the PostgreSQL primary loses power"
 LENGTH = 150.0
-FAULT, UNDONE = 30.0, 95.0
+FAULT, REVERTED = 30.0, 95.0
 
 PAGE = Probe("page/docfast.example", "http", "https://docfast.example/health", 0.1, 2.0, 15.0)
 WRITE = Probe("sql-write/main-db", "sql-write", "10.0.0.3:5432/drkit_drill", 0.2, 2.0, 40.0, session=True)
@@ -114,7 +114,7 @@ def entries() -> list[RecordEntry]:
     ]
     phases = ((29.2, record.ARMED), (FAULT, record.SENT), (30.4, record.ACKNOWLEDGED), (31.2, record.CONFIRMED))
     body += [FaultPhase(at, 0, phase) for at, phase in phases]
-    body += [FaultPhase(94.1, 0, record.UNDOING), FaultPhase(UNDONE, 0, record.UNDONE)]
+    body += [FaultPhase(94.1, 0, record.REVERTING), FaultPhase(REVERTED, 0, record.REVERTED)]
     begin = BeginEntry(
         0.0, RUN, "2026-11-22T02:45:00.000Z", DRILL.as_json(), "0", "docfast", lab=True, predicted=PREDICTED
     )
@@ -184,7 +184,7 @@ def kept() -> Verdict:
         KEPT,
         (),
         ("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
-        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, UNDONE, "the server is off, says its provider"),),
+        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, REVERTED, "the server is off, says its provider"),),
         (
             Milestone(PROMOTED, "main-db-2", 47.9, 17.9),
             Milestone(RESCHEDULED, "docfast/web-6c5d9-tt7kd", 51.9, 21.9),

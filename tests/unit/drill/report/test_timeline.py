@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
-from drkit.drill.record import FAILED, NOT_ASKED, OK, UNKNOWN, ClusterEvent, ProbeResult, SkippedRequest
+from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ClusterEvent, ProbeResult, SkippedRequest
 from drkit.drill.report import timeline, timeline_rows
 from tests.unit.drill.report import example
 
@@ -92,10 +92,10 @@ def test_most_important_events_are_labeled_first() -> None:
 
 def test_skipped_requests_are_drawn_and_counted() -> None:
     entries = [
-        ProbeResult(0.5, "page", 0, 0.0, 0.0, FAILED, session=True, said="timeout"),
+        ProbeResult(0.5, "page", 0, 0.0, 0.0, FAILED, session=True, message="timeout"),
         SkippedRequest(0.1, "page", 1, 0.1, 0),
         SkippedRequest(0.2, "page", 2, 0.2, 0),
     ]
     requests = timeline_rows.group_requests(entries)["page", True]
-    assert [cell.outcome for cell in requests.cells(_EVERY)] == [FAILED, NOT_ASKED, NOT_ASKED]
+    assert [cell.outcome for cell in requests.cells(_EVERY)] == [FAILED, SKIPPED, SKIPPED]
     assert requests.summarize_errors(0.0, 0.5) == "2 × session busy, 1 × timeout"

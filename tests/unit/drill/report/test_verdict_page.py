@@ -27,7 +27,7 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     """Return a drill that stresses the layout with long names and many faults, events and outages."""
     verdict = example.kept()
     name = f"page/{EVIL}{'x' * 80}"
-    requests = [replace(request, probe=name, said=EVIL) for request in example.probe_requests(example.PAGE)]
+    requests = [replace(request, probe=name, message=EVIL) for request in example.probe_requests(example.PAGE)]
     first = verdict.series[0].outages[0]
     outages = tuple(replace(first, first_failure=first.first_failure + after) for after in (0.0, 30.0, 45.0, 95.0))
     outages = (*outages[:3], replace(outages[3], first_success=None, seconds=24.3))
@@ -140,13 +140,13 @@ def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
     verdict, busy = example.kept(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
     series = [replace(series, not_asked=1) if series.session else series for series in verdict.series]
     rendered = verdict_page.render_verdict_page(replace(verdict, series=tuple(series)), [*example.entries(), busy])
-    assert '<i class="not-asked"></i>skipped: session busy' in rendered
+    assert '<i class="skipped"></i>skipped: session busy' in rendered
     assert ", 1 skipped" in rendered
-    assert '<path class="not-asked"' in rendered
+    assert '<path class="skipped"' in rendered
     lines = [path.count("M") for path in re.findall(r'class="latency" d="([^"]*)"', rendered)]
     baseline = re.findall(r'class="latency" d="([^"]*)"', verdict_page.render_verdict_page(verdict, example.entries()))
     assert lines == [path.count("M") for path in baseline], "the line of latency has no hole for it"
-    assert "not-asked" not in verdict_page.render_verdict_page(verdict, example.entries()).partition("</style>")[2]
+    assert "skipped" not in verdict_page.render_verdict_page(verdict, example.entries()).partition("</style>")[2]
 
 
 def test_prediction_is_drawn_in_parts_unless_they_are_malformed() -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from drkit.drill import record
 from drkit.drill.watch.object_changes import (
-    GONE,
+    REMOVED,
     ClusterChange,
     EndpointView,
     NodeView,
@@ -100,7 +100,7 @@ def _replay_node(state: FlatState, change: ClusterChange) -> None:
             del state["taint", change.subject, change.details["taint"]]
         case _:
             state["node", change.subject] = change.kind == record.NODE_READY
-    if GONE in change.details:
+    if REMOVED in change.details:
         for key in [key for key in state if key[:2] in {("node", change.subject), ("taint", change.subject)}]:
             del state[key]
 
@@ -123,7 +123,7 @@ def _replay_status(state: FlatState, change: ClusterChange) -> None:
             state["phase", change.subject] = (change.details["phase"], change.details["ready"])
         case record.TARGET_HEALTHY | record.TARGET_UNHEALTHY:
             state["target", change.subject] = change.kind == record.TARGET_HEALTHY
-            if GONE in change.details:
+            if REMOVED in change.details:
                 del state["target", change.subject]
 
 
@@ -136,7 +136,7 @@ def _replay_pod(state: FlatState, change: ClusterChange) -> None:
     uid, node_name, ready, terminating = state[key]
     assert uid == details["uid"]
     match change.kind:
-        case record.POD_GONE:
+        case record.POD_REMOVED:
             del state[key]
         case record.POD_SCHEDULED:
             state[key] = (uid, details.get("node", ""), ready, terminating)
@@ -311,7 +311,7 @@ def test_target_with_unknown_status_is_not_healthy() -> None:
     observed = [target_views([TargetHealth("w1", 443, status)]) for status in (UNKNOWN, UNHEALTHY, HEALTHY)]
     assert diff_views(observed[0], observed[1]) == []
     assert [change.kind for change in diff_views(observed[1], observed[2])] == [record.TARGET_HEALTHY]
-    assert diff_views(observed[2], {}) == [ClusterChange(record.TARGET_UNHEALTHY, "w1:443", {GONE: "yes"})]
+    assert diff_views(observed[2], {}) == [ClusterChange(record.TARGET_UNHEALTHY, "w1:443", {REMOVED: "yes"})]
 
 
 @given(

@@ -66,7 +66,7 @@ class EventLog:
     def events(self, *kinds: str) -> list[ClusterEvent]:
         """Return the events of the given kinds so far (default: all)."""
         recorded = [entry for entry in record.read_record(self.path) if isinstance(entry, ClusterEvent)]
-        return [event for event in recorded if not kinds or event.what in kinds]
+        return [event for event in recorded if not kinds or event.type in kinds]
 
     def wait(self, kind: str, number: int = 1) -> ClusterEvent:
         """Wait for the ``number``-th event of a kind and return it."""
@@ -97,9 +97,9 @@ def test_changes_are_recorded_immediately_with_cluster_timestamp(api: MemoryApi,
     with run_watcher(tmp_path, [api]) as log:
         api.put(NODES, node(ready=False))
         event = log.wait(record.NODE_NOT_READY)
-        assert (event.who, event.stamp, event.more) == ("w1", "since False", {})
+        assert (event.subject, event.timestamp, event.details) == ("w1", "since False", {})
         api.remove(NODES, node(ready=False))
-        assert log.wait(record.NODE_NOT_READY, 2).more == {"gone": "yes"}
+        assert log.wait(record.NODE_NOT_READY, 2).details == {"removed": "yes"}
         assert len(log.events()) == 2
 
 
@@ -122,7 +122,7 @@ def test_interrupted_watch_resumes_and_reports_missed_changes(api: MemoryApi, tm
         with api.lock:  # change the node without a watch event
             api.objects[NODES.path] = [node(ready=False)]
         event = log.wait(record.NODE_NOT_READY)
-        assert 0 < float(event.more[record.WITHIN]) < time.monotonic() - began + watcher.PING_SECONDS + 1
+        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - began + watcher.PING_SECONDS + 1
 
 
 def test_unresponsive_api_is_reported_lost_and_recovered(
@@ -134,17 +134,17 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
         until(lambda: len(api.watches) == len(WATCHED_KINDS))  # the change below sends no watch event
         api.responsive.clear()
         lost = log.wait(record.API_LOST)
-        assert lost.who == api.url
-        assert float(lost.more[record.WITHIN]) >= 1.0
+        assert lost.subject == api.url
+        assert float(lost.details[record.WITHIN]) >= 1.0
         with api.lock:
             api.objects[NODES.path] = [node(ready=False)]
         api.responsive.set()
-        back = log.wait(record.API_BACK)
+        back = log.wait(record.API_RESTORED)
         event = log.wait(record.NODE_NOT_READY)
-        assert float(event.more[record.WITHIN]) >= event.at - lost.at
+        assert float(event.details[record.WITHIN]) >= event.at - lost.at
         assert event.at - back.at < 1.0 + 1.0  # allow for a slow listing on a busy host
         api.put(NODES, node(ready=True))
-        assert record.WITHIN not in log.wait(record.NODE_READY).more
+        assert record.WITHIN not in log.wait(record.NODE_READY).details
 
 
 def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,23 +156,23 @@ def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.
             server.add(NODES, node(ready=True))
         log = stack.enter_context(run_watcher(tmp_path, both))
         both[0].responsive.clear()
-        assert log.wait(record.API_LOST).who == both[0].url
+        assert log.wait(record.API_LOST).subject == both[0].url
         for server in both:
             server.put(NODES, node(ready=False))
         log.wait(record.NODE_NOT_READY)
-        assert not log.events(record.API_BACK)
+        assert not log.events(record.API_RESTORED)
         both[0].responsive.set()
-        assert log.wait(record.API_BACK).who == both[0].url
+        assert log.wait(record.API_RESTORED).subject == both[0].url
         assert len(log.events(record.NODE_NOT_READY)) == 1
 
 
 def test_forbidden_watch_falls_back_to_polling(api: MemoryApi, tmp_path: Path) -> None:
     api.fail("nodes.*watch=true", times=1000, status=403)
     with run_watcher(tmp_path, [api]) as log:
-        assert "403" in log.wait(record.WATCH_TROUBLE).more["said"]
+        assert "403" in log.wait(record.WATCH_ERROR).details["message"]
         api.put(NODES, node(ready=False))
-        assert float(log.wait(record.NODE_NOT_READY).more[record.WITHIN]) > 0
-        assert [event.who for event in log.events(record.WATCH_TROUBLE)] == ["nodes"]
+        assert float(log.wait(record.NODE_NOT_READY).details[record.WITHIN]) > 0
+        assert [event.subject for event in log.events(record.WATCH_ERROR)] == ["nodes"]
 
 
 def test_missing_cloudnativepg_resource_is_not_an_error(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_watcher_reports_unreachable_api_and_stops_cleanly(tmp_path: Path) -> No
     with Recorder(tmp_path / "record.jsonl", time.monotonic()) as recorder:
         with ClusterWatcher(recorder, [connect(access, FAIL_FAST_LIMITS)]) as watcher:
             assert watcher.wait_for_sync(0.1) == tuple(kind.name for kind in WATCHED_KINDS)
-            assert EventLog(tmp_path / "record.jsonl").wait(record.API_LOST).who == access.server
+            assert EventLog(tmp_path / "record.jsonl").wait(record.API_LOST).subject == access.server
         assert not [thread for thread in threading.enumerate() if thread.name.startswith("follow")]
 
 
@@ -214,13 +214,13 @@ def test_load_balancer_targets_are_polled_and_errors_reported_once(api: MemoryAp
     with run_watcher(tmp_path, [api], poll_targets) as log:
         responses[0] = [TargetHealth("w1", 443, UNHEALTHY)]
         event = log.wait(record.TARGET_UNHEALTHY)
-        assert event.who == "w1:443"
-        assert float(event.more[record.WITHIN]) > 0
+        assert event.subject == "w1:443"
+        assert float(event.details[record.WITHIN]) > 0
         last_response = responses.pop()
-        assert log.wait(record.WATCH_TROUBLE).more["said"] == "it does not answer"
+        assert log.wait(record.WATCH_ERROR).details["message"] == "it does not answer"
         responses.append([TargetHealth("w1", 443, HEALTHY)])
         log.wait(record.TARGET_HEALTHY)
-        assert len(log.events(record.WATCH_TROUBLE)) == 1
+        assert len(log.events(record.WATCH_ERROR)) == 1
         assert last_response
 
 
