@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from drkit import __version__
 from drkit.audit.rules.rule import CRITICAL, HIGH, LOW, MEDIUM, SEVERITIES, shell_command
-from drkit.common.html import render_markdown
+from drkit.common.html import html_start, render_markdown
 from drkit.common.text_format import escape_html, format_table, printable
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 
 _STYLE = Path(__file__).with_name("audit_report.css")
-_CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 
 _SARIF_LEVELS: Final = {CRITICAL: "error", HIGH: "error", MEDIUM: "warning", LOW: "note"}
 _SARIF_SCORES: Final = {CRITICAL: "9.5", HIGH: "8.0", MEDIUM: "5.0", LOW: "2.0"}
@@ -44,13 +43,9 @@ def render_html(audit: AuditResult, runbooks: Mapping[str, RunbookPage]) -> str:
     Args:
         runbooks: runbook pages by repository path. Pages that findings refer to are embedded.
     """
-    title = f"Audit of {escape_html(audit.cluster)}"
     return "\n".join(
         (
-            f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{title}</title>',
-            '<meta name="viewport" content="width=device-width, initial-scale=1">',
-            f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">',
-            f"<style>\n{_STYLE.read_text(encoding='utf-8')}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>",
+            *html_start(f"Audit of {audit.cluster}", _STYLE),
             *_html_summary(audit),
             *_html_level(audit),
             *_html_findings(audit, runbooks),

@@ -56,14 +56,14 @@ def trace_request_path(snapshot: AuditSnapshot, settings: TimingSettings, drill:
     services = {service for workload in workloads for service in workload.asks}
     resolves = bool(services) or probe.kind == DNS
     services.update(filter(None, [probe.options.get("service")]))
-    poolers = [pooler for pooler in settings.poolers if f"{pooler.namespace}/{pooler.name}" in services]
+    poolers = [pooler for pooler in settings.poolers if str(pooler) in services]
     services.update(f"{pooler.database}-{pooler.role}" for pooler in poolers)
     if target.port:
         workloads += [workload for workload in settings.workloads if workload.ingress]
     if (resolves or poolers) and (resolver := find_coredns(settings)):
         workloads.append(resolver)
     nodes = {str(workload): workload.nodes for workload in workloads}
-    nodes |= {f"{pooler.namespace}/{pooler.name}": pooler.nodes for pooler in poolers}
+    nodes |= {str(pooler): pooler.nodes for pooler in poolers}
     nodes |= dict(_database_nodes(settings, services))
     return RequestPath(
         ports=(str(target.port),) if target.port else (),
@@ -86,8 +86,8 @@ def _database_nodes(settings: TimingSettings, services: set[str]) -> Iterator[tu
 def _services_of(snapshot: AuditSnapshot, nodes: Mapping[str, Sequence[str]]) -> Iterator[str]:
     for service in snapshot.objects("services"):
         workload = workload_for_service(snapshot, service)
-        if workload is not None and f"{fields.namespace(workload)}/{fields.name(workload)}" in nodes:
-            yield f"{fields.namespace(service)}/{fields.name(service)}"
+        if workload is not None and fields.qualified_name(workload) in nodes:
+            yield fields.qualified_name(service)
 
 
 def _loses_all_pods(name: str, nodes: Mapping[str, Sequence[str]], drill: Drill) -> bool:

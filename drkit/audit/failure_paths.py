@@ -192,27 +192,24 @@ def sql_paths(settings: TimingSettings, target: ProbeTarget, failure: FailureCas
 
 def _pooler_paths(settings: TimingSettings, pooler: PoolerTiming, failure: FailureCase) -> list[FailurePath]:
     """Model pooler pods that keep receiving requests until their endpoints are removed."""
-    if failure.kind == POD_DELETED and failure.pod_owner == f"{pooler.namespace}/{pooler.name}":
+    if failure.kind == POD_DELETED and failure.pod_owner == str(pooler):
         share = 1 / max(1, len(pooler.nodes))
-        return [
-            FailurePath(
-                ((ENDPOINTS, step_durations.ENDPOINT_REMOVAL if share < 1 else step_durations.POD_START),), share
-            )
-        ]
+        return [_pooler_eviction_path(share)]
     affected = sum(node == failure.node for node in pooler.nodes)
     if not affected or failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED}:
         return []
     share = affected / len(pooler.nodes)
     if failure.kind == DRAINED:
-        return [
-            FailurePath(
-                ((ENDPOINTS, step_durations.ENDPOINT_REMOVAL if share < 1 else step_durations.POD_START),), share
-            )
-        ]
+        return [_pooler_eviction_path(share)]
     detection = step_durations.node_detection_time(settings, failure.node)
     if share == 1 or detection is None:
         return [until_reverted(failure.duration, step_durations.POD_START, share)]
     return [FailurePath(((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL)), share)]
+
+
+def _pooler_eviction_path(share: float) -> FailurePath:
+    duration = step_durations.ENDPOINT_REMOVAL if share < 1 else step_durations.POD_START
+    return FailurePath(((ENDPOINTS, duration),), share)
 
 
 def _primary_paths(

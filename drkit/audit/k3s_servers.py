@@ -113,14 +113,14 @@ def parse_certificates(node: str, files: Mapping[str, bytes]) -> Iterator[Certif
                 CertificateInfo(kind + AUTHORITY, location, _trusted_until(authority, chain)) for authority in chain[:1]
             )
         elif not path.endswith((_CA_COPY_SUFFIX, _OBSOLETE_CERTIFICATE)):
-            yield from _describe_certificates(kind, location, text)[:1]
+            yield from _leaf_certificate(kind, location, text)
 
 
 def _parse_listener_certificate(location: str, text: bytes) -> Iterator[CertificateInfo]:
     with suppress(ValueError, RecursionError):
-        yield from _describe_certificates(
+        yield from _leaf_certificate(
             "k3s", location, base64.b64decode(fields.text(json.loads(text), "data", "tls.crt"))
-        )[:1]
+        )
 
 
 def tls_secret_names(ingresses: Iterable[Object]) -> set[tuple[str, str]]:
@@ -137,14 +137,13 @@ def parse_tls_secret(secret: Object) -> Iterator[CertificateInfo]:
     """Yield the leaf certificate of a TLS Secret, if it has one."""
     with suppress(ValueError):
         text = base64.b64decode(fields.text(secret, "data", "tls.crt"))
-        yield from _describe_certificates("ingress", f"Secret {fields.namespace(secret)}/{fields.name(secret)}", text)[
-            :1
-        ]
+        yield from _leaf_certificate("ingress", f"Secret {fields.qualified_name(secret)}", text)
 
 
-def _describe_certificates(kind: str, location: str, text: bytes) -> list[CertificateInfo]:
+def _leaf_certificate(kind: str, location: str, text: bytes) -> list[CertificateInfo]:
     return [
-        CertificateInfo(kind, location, cert.not_valid_after_utc, cert.not_valid_before_utc) for cert in _load_pem(text)
+        CertificateInfo(kind, location, cert.not_valid_after_utc, cert.not_valid_before_utc)
+        for cert in _load_pem(text)[:1]
     ]
 
 

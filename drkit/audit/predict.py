@@ -98,7 +98,7 @@ def _backend_database_paths(
 
 def _write_target(settings: TimingSettings, service: str) -> ProbeTarget | None:
     for pooler in settings.poolers:
-        if service == f"{pooler.namespace}/{pooler.name}":
+        if service == str(pooler):
             return ProbeTarget(SQL_WRITE, database=pooler.database, route=POOLER)
     name, _, role = service.rpartition("-")
     exists = any(str(database) == name for database in settings.databases)
@@ -124,8 +124,7 @@ def failure_for_injection(settings: TimingSettings, injection: Injection) -> Fai
         return None
     if kind != POD_DELETED:
         return FailureCase(kind, node=injection.target, duration=injection.lasts)
-    names = [str(owner) for owner in (*settings.workloads, *settings.databases)]
-    names += [f"{owner.namespace}/{owner.name}" for owner in settings.poolers]
+    names = [str(owner) for owner in (*settings.workloads, *settings.databases, *settings.poolers)]
     owners = [owner for owner in names if injection.target.startswith(f"{owner}-")]
     return FailureCase(kind, pod_owner=max(owners, key=len), duration=injection.lasts) if owners else None
 
@@ -164,7 +163,7 @@ def target_for_probe(settings: TimingSettings, probe: Probe) -> ProbeTarget:
 
 
 def _sql_route(settings: TimingSettings, database: str, service: str) -> str:
-    if any(service == f"{pooler.namespace}/{pooler.name}" for pooler in settings.poolers):
+    if any(service == str(pooler) for pooler in settings.poolers):
         return POOLER
     return {f"{database}-ro": RO, f"{database}-r": R}.get(service, RW)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -87,10 +88,4 @@ def _load_page(directory: Path, file: Path) -> RunbookPage:
 
 
 def _situation_name(path: Path) -> str:
-    parts: list[str] = []
-    for part in path.parts:
-        if part == "..":
-            parts = parts[:-1]
-        else:
-            parts.append(part)
-    return "/".join(parts).removesuffix(".md")
+    return posixpath.normpath(f"/{path}").removeprefix("/").removesuffix(".md")

@@ -226,7 +226,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.common.clock import SystemClock
     from drkit.common.progress import TextLog
     from drkit.schedule.job_records import JobStore, lock_name
-    from drkit.schedule.show import HEADINGS, ScheduleView
+    from drkit.schedule.job_status import HEADINGS, ScheduleView
 
     config, scheduled = _load_jobs(config_file)
     cluster = config.cluster.name

@@ -35,17 +35,17 @@ def html_document(title: str, style: Path, body: Iterable[str], footer: str) -> 
         body: lines of HTML.
         footer: plain text.
     """
-    styles = "".join(path.read_text(encoding="utf-8") for path in (_STYLE, style))
-    return "\n".join(
-        (
-            f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{escape_html(title)}</title>',
-            '<meta name="viewport" content="width=device-width, initial-scale=1">',
-            f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
-            f"<style>\n{styles}</style>\n</head>\n<body>\n<main>\n<h1>{escape_html(title)}</h1>",
-            *body,
-            f"</main>\n<footer>{escape_html(footer)}</footer>\n</body>\n</html>\n",
-        )
-    )
+    end = f"</main>\n<footer>{escape_html(footer)}</footer>\n</body>\n</html>\n"
+    return "\n".join((*html_start(title, _STYLE, style), *body, end))
+
+
+def html_start(title: str, *stylesheets: Path) -> Iterator[str]:
+    """Yield a page up to its first heading, inside ``<main>``. ``title`` is plain text."""
+    styles = "".join(path.read_text(encoding="utf-8") for path in stylesheets)
+    yield f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{escape_html(title)}</title>'
+    yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
+    yield f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">'
+    yield f"<style>\n{styles}</style>\n</head>\n<body>\n<main>\n<h1>{escape_html(title)}</h1>"
 
 
 def html_figures(figures: Iterable[tuple[str, str, str]]) -> str:

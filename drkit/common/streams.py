@@ -6,6 +6,7 @@ import fcntl
 import os
 import threading
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from drkit.common.errors import DrkitError, SourceFailed
@@ -215,3 +216,13 @@ class MemoryStream:
 
     def details(self) -> dict[str, Any]:
         return self._details
+
+
+@contextmanager
+def memory_file(content: bytes) -> Iterator[Path]:
+    """Yield the path of a file that never touches a disk. Child processes can open it too."""
+    with os.fdopen(os.memfd_create("drkit"), "wb") as file:
+        os.fchmod(file.fileno(), 0o600)  # ssh and libpq refuse keys that other users can read
+        file.write(content)
+        file.flush()
+        yield Path(f"/proc/{os.getpid()}/fd/{file.fileno()}")

@@ -1,22 +1,28 @@
-"""Cluster health: the objects that are not in their desired state.
+"""Cluster health before and after a drill: objects that are not in their desired state, and lost patches.
 
 Problems that exist before a drill are a reason to refuse it, and are never attributed to it.
 """
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.cnpg import ROOT
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.nodes.inventory import NODES
+from drkit.cluster.patches import apply
+from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
+from drkit.common.text_format import join_truncated
+from drkit.drill.record import PATCHES_CHECKED, ClusterEvent
+from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 
 if TYPE_CHECKING:
@@ -24,7 +30,11 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.cluster.patches.apply import PatchResult
     from drkit.common.clock import Clock
+    from drkit.common.config.patch_section import ChartPatch, ObjectPatch
+    from drkit.drill.record import Recorder
+    from drkit.drill.resolved_scenario import Drill
     from drkit.providers.provider import TargetHealth
 
     Objects = Mapping[str, Sequence[Object]]
@@ -56,6 +66,10 @@ LIST_PATHS = {
 }
 """EndpointSlices are listed only in ``default``, which has those of the API."""
 _LIST_THREADS = 4
+_OBSERVE_SECONDS: Final = 20.0
+"""Long enough for k3s to reapply its manifests, which it checks every 15 s (pkg/deploy/controller.go)."""
+_PATCH_POLL_SECONDS: Final = 1.0
+_MAX_LISTED: Final = 3
 
 
 @dataclass(frozen=True, order=True)
@@ -116,7 +130,7 @@ def _missing_objects(
 
 
 def _subject(kind: str, resource: Object) -> str:
-    return subject_name(kind, fields.text(resource, "metadata", "namespace"), fields.text(resource, "metadata", "name"))
+    return subject_name(kind, fields.namespace(resource), fields.name(resource))
 
 
 def subject_name(kind: str, namespace: str, name: str) -> str:
@@ -260,3 +274,46 @@ class HealthBaseline:
         except DrkitError as error:
             return [error.message]
         return [str(problem) for problem in new_problems(current, self._before)]
+
+
+class PatchSurvivalCheck:
+    """Compares the patches before and after a drill. Does nothing unless it requires ``patches kept``."""
+
+    def __init__(self, api: KubeApi, patches: Sequence[ObjectPatch | ChartPatch], drill: Drill) -> None:
+        self._api, self._patches = api, patches
+        self._required = PATCHES_KEPT in drill.hold
+
+    def read_applied(self) -> Mapping[int, str]:
+        """Return the target object of each currently applied patch, by patch index.
+
+        Raises:
+            DrkitError: the patches could not be checked.
+        """
+        statuses = apply.check_patches(self._api, self._patches) if self._required else ()
+        return {status.number: status.subject for status in statuses if status.in_effect}
+
+    def final_events(self, recorder: Recorder, before: Mapping[int, str]) -> Iterator[ClusterEvent]:
+        """Yield the event that records which patches were lost."""
+        if self._required:
+            details = {"before": str(len(before)), "declared": str(len(self._patches))}
+            try:
+                details["lost"] = "; ".join(map(_describe_loss, self._find_lost(before)))
+            except DrkitError as error:
+                details["message"] = error.message
+            yield ClusterEvent(
+                recorder.at(), PATCHES_CHECKED, "patches", {key: value for key, value in details.items() if value}
+            )
+
+    def _find_lost(self, before: Mapping[int, str]) -> list[PatchResult]:
+        """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
+        deadline = time.monotonic() + _OBSERVE_SECONDS
+        while True:
+            statuses = apply.check_patches(self._api, self._patches) if before else ()
+            lost = [status for status in statuses if status.number in before and not status.in_effect]
+            if lost or not before or time.monotonic() > deadline:
+                return lost
+            process.pause(_PATCH_POLL_SECONDS)
+
+
+def _describe_loss(status: PatchResult) -> str:
+    return f"{status.subject} ({join_truncated(status.fields, _MAX_LISTED) or status.reason or status.state})"

@@ -9,6 +9,8 @@ from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotati
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
+from pydantic import TypeAdapter, ValidationError
+
 from drkit.cluster.kube import fields
 
 HTTP, TCP, DNS = "http", "tcp", "dns"
@@ -109,6 +111,9 @@ class Drill:
         return asdict(self)
 
 
+_DRILL = TypeAdapter(Drill)
+
+
 def series_name(probe: str, *, session: bool) -> str:
     """Return the display name of a probe's series of requests."""
     return f"{probe} (session)" if session else probe
@@ -121,16 +126,8 @@ def drill_from_json(data: Mapping[str, Any]) -> Drill:
         ValueError: the data does not describe a drill.
     """
     try:
-        return Drill(
-            **{
-                **data,
-                "probes": tuple(Probe(**probe) for probe in data["probes"]),
-                "injections": tuple(Injection(**injection) for injection in data["injections"]),
-                "expect": tuple(data["expect"]),
-                "hold": tuple(data["hold"]),
-            }
-        )
-    except (KeyError, TypeError) as error:
+        return _DRILL.validate_python(data)
+    except ValidationError as error:
         raise ValueError(f"invalid drill: {error}") from error
 
 

@@ -16,12 +16,11 @@ from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.drill import cluster_health, history, probe_database
 from drkit.drill.choose_targets import resolve_scenario
-from drkit.drill.cluster_health import NODE, POD
+from drkit.drill.cluster_health import NODE, POD, PatchSurvivalCheck
 from drkit.drill.faults.factory import create_fault
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.judge import record_file
 from drkit.drill.measurement import Measurement, ProbeContext
-from drkit.drill.patch_check import PatchSurvivalCheck
 from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
 from drkit.drill.probes.write_ledger import LedgerInstance, read_all_instances
 from drkit.drill.record import BeginEntry

@@ -188,7 +188,7 @@ def _sorted(items: Iterable[Named]) -> tuple[Named, ...]:
 
 
 def _parse_node(node: Object) -> NodeInfo:
-    labels = fields.strings(node, "metadata", "labels")
+    labels = fields.labels(node)
     spec = fields.mapping(node, "spec")
     addresses = [
         (fields.text(entry, "type"), fields.text(entry, "address"))
@@ -197,7 +197,7 @@ def _parse_node(node: Object) -> NodeInfo:
     ]
     ranges = [cidr for cidr in fields.items(spec, "podCIDRs") if isinstance(cidr, str)]
     return NodeInfo(
-        fields.text(node, "metadata", "name"),
+        fields.name(node),
         tuple(sorted(label.removeprefix(_ROLE) for label in labels if label.startswith(_ROLE))),
         tuple(address for _, address in sorted(addresses, key=lambda entry: _ADDRESS_TYPES.index(entry[0]))),
         fields.has_condition(node, "Ready"),
@@ -212,24 +212,24 @@ def _parse_pod(pod: Object) -> PodInfo:
     ended = fields.text(pod, "status", "phase") in _TERMINAL_PHASES
     terminating = ended or bool(fields.mapping(pod, "metadata").get("deletionTimestamp"))
     return PodInfo(
-        fields.text(pod, "metadata", "namespace"),
-        "" if terminating else fields.text(pod, "metadata", "name"),
+        fields.namespace(pod),
+        "" if terminating else fields.name(pod),
         fields.text(pod, "spec", "nodeName"),
         fields.has_condition(pod, "Ready"),
-        fields.strings(pod, "metadata", "labels"),
+        fields.labels(pod),
     )
 
 
 def _parse_postgres(cluster: Object, pods: Iterable[Object]) -> PostgresInfo:
-    namespace, name = fields.text(cluster, "metadata", "namespace"), fields.text(cluster, "metadata", "name")
+    namespace, name = fields.namespace(cluster), fields.name(cluster)
     primary, target = fields.text(cluster, "status", "currentPrimary"), fields.text(cluster, "status", "targetPrimary")
     instances = sorted(
-        fields.text(pod, "metadata", "name")
+        fields.name(pod)
         for pod in pods
-        if fields.text(pod, "metadata", "namespace") == namespace
+        if fields.namespace(pod) == namespace
         # Pooler pods carry the cluster label too.
-        and fields.strings(pod, "metadata", "labels").get(CLUSTER_LABEL) == name
-        and not fields.strings(pod, "metadata", "labels").get(POOLER_LABEL)
+        and fields.labels(pod).get(CLUSTER_LABEL) == name
+        and not fields.labels(pod).get(POOLER_LABEL)
         and not any(fields.text(owner, "kind") == "Job" for owner in fields.items(pod, "metadata", "ownerReferences"))
     )
     return PostgresInfo(namespace, name, primary if primary == target else "", tuple(filter(None, instances)))
@@ -237,8 +237,8 @@ def _parse_postgres(cluster: Object, pods: Iterable[Object]) -> PostgresInfo:
 
 def _parse_pooler(pooler: Object) -> PoolerInfo:
     return PoolerInfo(
-        fields.text(pooler, "metadata", "namespace"),
-        fields.text(pooler, "metadata", "name"),
+        fields.namespace(pooler),
+        fields.name(pooler),
         fields.text(pooler, "spec", "cluster", "name"),
         fields.text(pooler, "spec", "type") or "rw",
     )
@@ -247,11 +247,11 @@ def _parse_pooler(pooler: Object) -> PoolerInfo:
 def _parse_service(service: Object) -> ServiceInfo:
     address = fields.text(service, "spec", "clusterIP")
     return ServiceInfo(
-        fields.text(service, "metadata", "namespace"),
-        fields.text(service, "metadata", "name") if address not in {"", "None"} else "",
+        fields.namespace(service),
+        fields.name(service) if address not in {"", "None"} else "",
         address,
         tuple(filter(None, (fields.integer(port, "port") for port in fields.items(service, "spec", "ports")))),
-        fields.strings(service, "metadata", "labels"),
+        fields.labels(service),
     )
 
 
@@ -259,8 +259,8 @@ def _api_endpoints(slices: Iterable[Object]) -> tuple[str, ...]:
     endpoints = set()
     for endpoint_slice in slices:
         if (
-            fields.text(endpoint_slice, "metadata", "namespace"),
-            fields.strings(endpoint_slice, "metadata", "labels").get(_SLICE_LABEL),
+            fields.namespace(endpoint_slice),
+            fields.labels(endpoint_slice).get(_SLICE_LABEL),
         ) != _API_SERVICE:
             continue
         ports = [

@@ -183,22 +183,10 @@ def _create_watchdog(config: Config, nodes: Mapping[str, Node]) -> Watchdog | No
 def find_stand_ins(objects: Mapping[str, Sequence[Object]]) -> tuple[str, ...]:
     """Return the workloads whose name or labels mark them as simulations of a real component."""
     kinds = (cluster_health.DEPLOYMENT, cluster_health.STATEFUL_SET, cluster_health.DAEMON_SET)
-    return tuple(
-        sorted(
-            {
-                _qualified_name(workload)
-                for kind in kinds
-                for workload in objects.get(kind, ())
-                if _is_stand_in(workload)
-            }
-        )
-    )
-
-
-def _qualified_name(workload: Object) -> str:
-    return f"{fields.text(workload, 'metadata', 'namespace')}/{fields.text(workload, 'metadata', 'name')}"
+    workloads = (workload for kind in kinds for workload in objects.get(kind, ()))
+    return tuple(sorted({fields.qualified_name(workload) for workload in workloads if _is_stand_in(workload)}))
 
 
 def _is_stand_in(workload: Object) -> bool:
-    labels = fields.strings(workload, "metadata", "labels")
-    return any(_STAND_IN_MARKER in word for word in (fields.text(workload, "metadata", "name"), *labels.values()))
+    labels = fields.labels(workload)
+    return any(_STAND_IN_MARKER in word for word in (fields.name(workload), *labels.values()))

@@ -173,7 +173,7 @@ def summarize_run(kind: str, status: int, stdout: bytes, last_message: str) -> s
     if isinstance(error, dict) and error.get("message"):
         return _truncate(str(error["message"]))
     try:
-        details = _SUMMARIZERS.get(kind, _no_summary)(document)
+        details = _SUMMARIZERS[kind](document)
     except (KeyError, TypeError, ValueError, AttributeError):
         details = ""
     if status == 0:
@@ -278,10 +278,6 @@ def _summarize_drills(document: Mapping[str, Any]) -> str:
 
 def _summarize_rehearsal(document: Mapping[str, Any]) -> str:
     return f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}"
-
-
-def _no_summary(_: Mapping[str, Any]) -> str:
-    return ""
 
 
 _SUMMARIZERS: dict[str, Callable[[Mapping[str, Any]], str]] = {

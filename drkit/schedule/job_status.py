@@ -1,13 +1,16 @@
-"""The state of scheduled jobs, read from the scheduler's local records."""
+"""The state of scheduled jobs from the local records, for ``drkit status`` and ``drkit schedule show``."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
+from drkit.common.config.time_formats import load_time_zone
 from drkit.common.progress import TextLog
-from drkit.monitor.notify.job_events import BACKUP, JobHealth
+from drkit.common.text_format import format_duration, printable
+from drkit.monitor.notify.job_events import BACKUP, JobHealth, JobOutcome
 from drkit.monitor.status.status_facts import JobFacts, SchedulerFacts
 from drkit.points import age_limits
 from drkit.schedule import job_records
@@ -15,12 +18,17 @@ from drkit.schedule.job_records import JobStore, lock_name
 from drkit.schedule.jobs import configured_jobs, find_job
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
     from pathlib import Path
 
     from drkit.common.config.model import Config
     from drkit.schedule.job_records import JobRecord
     from drkit.schedule.jobs import ScheduledJob
+
+
+HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "RESULT")
+"""The unbounded column comes last, so that a narrow terminal truncates nothing else."""
 
 
 def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
@@ -65,3 +73,94 @@ def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler
         every=age_limits.longest_interval(job.times.cron),
         summary="" if last is None else last.summary,
     )
+
+
+@dataclass(frozen=True)
+class ScheduleView:
+    """The status of all jobs. ``scheduler`` describes the running scheduler, if there is one."""
+
+    cluster: str
+    scheduler: str | None
+    jobs: Sequence[ScheduledJob]
+    records: Mapping[str, JobRecord]
+    now: datetime
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "cluster": self.cluster,
+            "scheduler": {"running": self.scheduler is not None, "holder": self.scheduler},
+            "jobs": [self._json(job) for job in self.jobs],
+        }
+
+    def rows(self) -> list[list[str]]:
+        """Return the table rows for ``HEADINGS``."""
+        return [self._row(job) for job in self.jobs]
+
+    def _record(self, job: ScheduledJob) -> JobRecord:
+        record = self.records.get(job.name)
+        return (
+            job_records.new_record(job.times, self.now)
+            if record is None
+            else job_records.reconcile(record, job.times, self.now)
+        )
+
+    def _is_running(self, record: JobRecord) -> bool:
+        # Without a scheduler, the entry is left over from a crash.
+        return record.running is not None and self.scheduler is not None
+
+    def _json(self, job: ScheduledJob) -> dict[str, Any]:
+        record = self._record(job)
+        last = record.last
+        return {
+            "job": job.name,
+            "kind": job.kind,
+            "cron": job.times.cron,
+            "time_zone": job.times.zone,
+            "limit_seconds": job.limit,
+            "command": ["drkit", *job.arguments],
+            "next": format_timestamp(job_records.next_start(record)),
+            "running_since": format_timestamp(record.running.started)
+            if record.running and self._is_running(record)
+            else None,
+            "health": record.health.value,
+            "consecutive_failures": record.failures,
+            "last_success": None if record.last_success is None else format_timestamp(record.last_success),
+            "last": None
+            if last is None
+            else {
+                "due": format_timestamp(last.due),
+                "started": format_timestamp(last.started),
+                "ended": format_timestamp(last.ended),
+                "seconds": last.seconds,
+                "outcome": last.outcome.value,
+                "exit_code": last.exit_code,
+                "summary": last.summary,
+            },
+        }
+
+    def _row(self, job: ScheduledJob) -> list[str]:
+        record = self._record(job)
+        last = record.last
+        following = job_records.next_start(record)
+        success = "never" if record.last_success is None else self._local_time(job, record.last_success)
+        when = f"{job.times.cron} {job.times.zone}"
+        upcoming = "now" if following <= self.now else self._local_time(job, following)
+        if record.running is not None and self._is_running(record):
+            upcoming = f"running since {self._local_time(job, record.running.started)}"
+        if last is None:
+            return [job.name, when, upcoming, "never", "", success, ""]
+        streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
+        outcome = last.outcome.value if last.outcome is JobOutcome.DONE else f"{last.outcome.value.upper()}{streak}"
+        result = printable(f"{outcome}: {last.summary}")
+        return [
+            job.name,
+            when,
+            upcoming,
+            self._local_time(job, last.started),
+            format_duration(last.seconds),
+            success,
+            result,
+        ]
+
+    def _local_time(self, job: ScheduledJob, moment: datetime) -> str:
+        return moment.astimezone(load_time_zone(job.times.zone)).strftime("%Y-%m-%d %H:%M")

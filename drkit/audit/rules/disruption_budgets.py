@@ -63,7 +63,7 @@ def _check_blocking(context: RuleInput) -> Iterator[Finding]:
         if covered and not _allows_eviction(budget, replicas):
             spec = {"maxUnavailable": 1, "minAvailable": None}
             yield Finding(
-                f"PodDisruptionBudget {fields.namespace(budget)}/{fields.name(budget)}",
+                f"PodDisruptionBudget {fields.qualified_name(budget)}",
                 f"none of the {replicas} pods may be evicted: drains, including those of upgrades, never finish",
                 _budget_fix(fields.namespace(budget), fields.name(budget), "allow one eviction at a time", dict(spec)),
                 lasting=True,
@@ -104,7 +104,7 @@ def _check_unused(context: RuleInput) -> Iterator[Finding]:
         pods += [labels for namespace, labels in templates if namespace == fields.namespace(budget)]
         if isinstance(selector, dict) and not any(fields.selector_matches(selector, labels) for labels in pods):
             yield Finding(
-                f"PodDisruptionBudget {fields.namespace(budget)}/{fields.name(budget)}",
+                f"PodDisruptionBudget {fields.qualified_name(budget)}",
                 "the selector matches no pods, so the budget protects nothing",
                 Fix(
                     "delete the budget, or correct its selector",

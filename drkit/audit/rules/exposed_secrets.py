@@ -43,7 +43,7 @@ def _check_config_maps(context: RuleInput) -> Iterator[Finding]:
             description = _describe_secret(key, value[:_MAX_SCAN_LENGTH]) if isinstance(value, str) else ""
             if description:
                 yield Finding(
-                    f"ConfigMap {fields.namespace(config_map)}/{fields.name(config_map)}",
+                    f"ConfigMap {fields.qualified_name(config_map)}",
                     f"key {key!r} holds {description}: every account that can read ConfigMaps can see it",
                     Fix(
                         "copy it to a Secret (first command), update the workloads that use it, remove it from "

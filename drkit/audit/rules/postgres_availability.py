@@ -58,7 +58,7 @@ _SUGGESTED_GRACE: Final = 20
 def _clusters(context: RuleInput) -> Iterator[tuple[str, int, Object]]:
     for cluster in context.snapshot.objects("clusters.postgresql.cnpg.io"):
         count = int(fields.number(cluster, "spec", "instances") or 1)
-        yield f"Cluster {fields.namespace(cluster)}/{fields.name(cluster)}", count, cluster
+        yield f"Cluster {fields.qualified_name(cluster)}", count, cluster
 
 
 def _cluster_fix(cluster: Object, advice: str, spec: dict[str, Any]) -> Fix:
@@ -113,7 +113,7 @@ def _check_operator_version(context: RuleInput) -> Iterator[Finding]:
     if operator is not None and version is not None and not _OLDEST <= version[:2] <= _NEWEST:
         installed, oldest, newest = (".".join(map(str, numbers)) for numbers in (version, _OLDEST, _NEWEST))
         yield Finding(
-            f"Deployment {fields.namespace(operator)}/{fields.name(operator)}",
+            f"Deployment {fields.qualified_name(operator)}",
             f"CloudNativePG {installed} runs here and drkit supports {oldest} to {newest}: a restore may fail",
             Fix(
                 "use a supported version, or rehearse a restore with this one",
@@ -177,7 +177,7 @@ def _check_replication_lag(context: RuleInput) -> Iterator[Finding]:
             message = f"{lag.seconds:.0f} s and {lag.size // 1024 // 1024} MiB behind its primary"
             yield _lag_finding(lag.database, lag.instance, message)
     for cluster in context.snapshot.objects("clusters.postgresql.cnpg.io"):
-        database = f"{fields.namespace(cluster)}/{fields.name(cluster)}"
+        database = fields.qualified_name(cluster)
         for pod in instance_pods(context.snapshot, cluster):
             # A disconnected replica stays ready: CloudNativePG only checks that it has connected once.
             if fields.labels(pod).get(_ROLE_LABEL) == _REPLICA and (database, fields.name(pod)) not in streaming:

@@ -31,13 +31,8 @@ def postgres_services(snapshot: AuditSnapshot) -> tuple[str, ...]:
 
     Source: CloudNativePG, docs/src/service_management.md.
     """
-    poolers = [
-        f"{fields.namespace(pooler)}/{fields.name(pooler)}" for pooler in snapshot.objects("poolers.postgresql.cnpg.io")
-    ]
-    clusters = [
-        f"{fields.namespace(cluster)}/{fields.name(cluster)}"
-        for cluster in snapshot.objects("clusters.postgresql.cnpg.io")
-    ]
+    poolers = [fields.qualified_name(pooler) for pooler in snapshot.objects("poolers.postgresql.cnpg.io")]
+    clusters = [fields.qualified_name(cluster) for cluster in snapshot.objects("clusters.postgresql.cnpg.io")]
     return (*poolers, *(f"{cluster}-{role}" for cluster in clusters for role in _ROLES))
 
 
@@ -105,7 +100,7 @@ def backend_secret_names(snapshot: AuditSnapshot) -> set[tuple[str, str]]:
         (fields.namespace(workload), name)
         for kind in WORKLOAD_KINDS
         for workload in snapshot.objects(kind)
-        if f"{fields.namespace(workload)}/{fields.name(workload)}" in backends
+        if fields.qualified_name(workload) in backends
         for name in workload_secret_names(workload)
     }
 
@@ -146,7 +141,7 @@ def read_routes(snapshot: AuditSnapshot) -> tuple[IngressRoute, ...]:
             service = services.get((fields.namespace(ingress), name))
             backend = None if service is None else workload_for_service(snapshot, service)
             if backend is not None:
-                unique.add(IngressRoute(host, path, f"{fields.namespace(backend)}/{fields.name(backend)}"))
+                unique.add(IngressRoute(host, path, fields.qualified_name(backend)))
     return tuple(sorted(unique, key=lambda route: (-len(route.path), route.host, route.workload)))
 
 

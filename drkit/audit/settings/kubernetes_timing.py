@@ -126,7 +126,7 @@ def read_workloads(snapshot: AuditSnapshot, eviction: TimingValue) -> tuple[Work
 
 
 def _read_workload(snapshot: AuditSnapshot, kind: str, obj: Object, eviction: TimingValue) -> WorkloadTiming:
-    origin = f"{kind} {fields.namespace(obj)}/{fields.name(obj)}"
+    origin = f"{kind} {fields.qualified_name(obj)}"
     pod = fields.mapping(obj, "spec", "template", "spec")
     pods = snapshot.select_pods(fields.namespace(obj), fields.mapping(obj, "spec", "selector"))
     termination = fields.number(pod, "terminationGracePeriodSeconds")

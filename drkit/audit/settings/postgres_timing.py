@@ -52,13 +52,17 @@ def read_operator(snapshot: AuditSnapshot, eviction: TimingValue) -> OperatorTim
     deployment = find_operator_deployment(snapshot)
     if deployment is None:
         return None
-    origin = f"Deployment {fields.namespace(deployment)}/{fields.name(deployment)}"
+    origin = f"Deployment {fields.qualified_name(deployment)}"
     pod = fields.mapping(deployment, "spec", "template", "spec")
     pods = snapshot.select_pods(fields.namespace(deployment), fields.mapping(deployment, "spec", "selector"))
     raw_args = [arg for container in fields.items(pod, "containers") for arg in fields.items(container, "args")]
     args = [arg for arg in raw_args if isinstance(arg, str)]
     lease = next(
-        (seconds for value in fields.flag_values(args, "leader-lease-duration") if (seconds := _parse_seconds(value))),
+        (
+            seconds
+            for value in fields.flag_values(args, "leader-lease-duration")
+            if (seconds := try_parse_duration(value))
+        ),
         None,
     )
     return OperatorTiming(
@@ -80,10 +84,6 @@ def _is_stand_in(deployment: Object | None) -> bool:
         fields.name(deployment),
         fields.labels(deployment).get("app.kubernetes.io/name"),
     }
-
-
-def _parse_seconds(text: str) -> float | None:
-    return try_parse_duration(text)
 
 
 def _leader_node(snapshot: AuditSnapshot, namespace: str, pods: Sequence[Object]) -> str:
@@ -176,7 +176,7 @@ def _read_pooler(snapshot: AuditSnapshot, pooler: Object) -> PoolerTiming:
     parameters = fields.mapping(pooler, "spec", "pgbouncer", "parameters")
 
     def setting(key: str, default: float) -> TimingValue:
-        value = _parse_seconds(fields.text(parameters, key))
+        value = try_parse_duration(fields.text(parameters, key))
         return (
             TimingValue(default, f"PgBouncer's default of {key}")
             if value is None
@@ -184,7 +184,7 @@ def _read_pooler(snapshot: AuditSnapshot, pooler: Object) -> PoolerTiming:
         )
 
     connect = setting("server_connect_timeout", 15)
-    tcp_timeout = _parse_seconds(fields.text(parameters, "tcp_user_timeout"))  # milliseconds
+    tcp_timeout = try_parse_duration(fields.text(parameters, "tcp_user_timeout"))  # milliseconds
     if tcp_timeout and tcp_timeout / 1000 < connect.value:
         connect = TimingValue(tcp_timeout / 1000, f"Pooler {name}: tcp_user_timeout")
     return PoolerTiming(

@@ -211,6 +211,9 @@ class PoolerTiming:
     login_retry: TimingValue
     unresolved: TimingValue
 
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
 
 @dataclass(frozen=True)
 class IngressRoute:

@@ -10,7 +10,6 @@ import base64
 import binascii
 import http.client
 import json
-import os
 import socket
 import ssl
 from contextlib import ExitStack, contextmanager
@@ -23,7 +22,7 @@ from drkit.backup.datastore.embedded_datastores import copy_etcd_snapshot
 from drkit.backup.sources.dsn_databases import DatabaseSource
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
-from drkit.common.streams import background_stream
+from drkit.common.streams import background_stream, memory_file
 from drkit.postgres import system_catalog
 from drkit.postgres.connection import parse_dsn
 
@@ -93,27 +92,26 @@ def _tls_context(node: Node, server: ServerInspection) -> ssl.SSLContext | None:
     settings = server.settings
     if not settings.endpoint.startswith("https:"):
         return None
-    context = ssl.create_default_context(cadata=_read_pem(node, settings.cafile) if settings.cafile else None)
+    context = ssl.create_default_context(
+        cadata=_read_pem(node, settings.cafile).decode(errors="replace") if settings.cafile else None
+    )
     # Certificates of a private CA often omit extensions that Python 3.13 requires by default.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if settings.certfile and settings.keyfile:
-        pem = _read_pem(node, settings.certfile) + "\n" + _read_pem(node, settings.keyfile)
-        memfd = os.memfd_create("client")
+        pem = _read_pem(node, settings.certfile) + b"\n" + _read_pem(node, settings.keyfile)
         try:
-            os.write(memfd, pem.encode())
-            context.load_cert_chain(f"/proc/self/fd/{memfd}")
+            with memory_file(pem) as path:
+                context.load_cert_chain(path)
         except ssl.SSLError as error:
             raise SourceFailed(f"{node.name}: {settings.certfile} and {settings.keyfile}: {error.reason}") from error
-        finally:
-            os.close(memfd)
     return context
 
 
-def _read_pem(node: Node, path: str) -> str:
+def _read_pem(node: Node, path: str) -> bytes:
     content = node.read(path)
     if content is None:
         raise SourceFailed(f"{node.name}: {path} not found, but the k3s datastore settings refer to it")
-    return content.decode(errors="replace")
+    return content
 
 
 class _TunneledConnection(http.client.HTTPConnection):
@@ -268,19 +266,9 @@ def _with_certificates(stack: ExitStack, node: Node, settings: K3sSettings, dsn:
     """Copy the certificates of k3s from the node into memory and point the DSN at them."""
     paths = {"sslrootcert": settings.cafile, "sslcert": settings.certfile, "sslkey": settings.keyfile}
     parameters = dict(dsn.parameters)
-    for parameter, path in paths.items():
-        path = path or parameters.get(parameter, "")  # noqa: PLW2901 - falls back to the DSN
-        if not path:
-            continue
-        content = node.read(path)
-        if content is None:
-            raise SourceFailed(f"{node.name}: {path} not found, but the k3s datastore settings refer to it")
-        memfd = os.memfd_create("datastore")
-        stack.callback(os.close, memfd)
-        os.fchmod(memfd, 0o600)
-        os.write(memfd, content)
-        # Not /proc/self: pg_dump opens the file too.
-        parameters[parameter] = f"/proc/{os.getpid()}/fd/{memfd}"
+    for parameter, configured in paths.items():
+        if path := configured or parameters.get(parameter):
+            parameters[parameter] = str(stack.enter_context(memory_file(_read_pem(node, path))))
     return replace(dsn, parameters=parameters)
 
 

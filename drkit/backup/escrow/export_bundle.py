@@ -11,6 +11,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from pydantic import TypeAdapter
+
 from drkit import __version__
 from drkit.backup.escrow import bundle, paper_copy
 from drkit.backup.escrow.bundle import fingerprint_items
@@ -139,7 +141,7 @@ class ExportRecord:
     made: str
     file: str
     sha256: str
-    items: Mapping[str, str]
+    items: dict[str, str]
     missing: tuple[str, ...] = ()
     """The secrets that a restore may need and that could not be included."""
 
@@ -156,11 +158,8 @@ def write_export_record(cluster: str, record: ExportRecord) -> None:
 def read_export_record(cluster: str) -> ExportRecord | None:
     """Return the record of the last export, or None if it is missing or unreadable."""
     try:
-        document: Any = json.loads(_record_path(cluster).read_text(encoding="utf-8"))
-        items = {str(name): str(fingerprint) for name, fingerprint in document["items"].items()}
-        missing = tuple(map(str, document.get("missing", ())))
-        return ExportRecord(str(document["made"]), str(document["file"]), str(document["sha256"]), items, missing)
-    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return TypeAdapter(ExportRecord).validate_json(_record_path(cluster).read_bytes())
+    except (OSError, ValueError):
         return None
 
 

@@ -17,6 +17,7 @@ from drkit.common import state
 from drkit.common.config import loader
 from drkit.common.config.sections import DnsName, Secret
 from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty, VerificationFailed, WrongKey
+from drkit.common.streams import memory_file
 from drkit.points import archive_names, catalog, descriptor
 from drkit.points.signing import Verifier
 from drkit.vault.configured import open_vaults
@@ -78,23 +79,13 @@ def load_config_in_memory(escrow: Bundle) -> Iterator[Config]:
         VerificationFailed: a vault passphrase is not in the bundle.
     """
     with ExitStack() as stack:
-        paths = {name: _create_memory_file(stack, content) for name, content in escrow.files.items()}
+        paths = {name: stack.enter_context(memory_file(content)) for name, content in escrow.files.items()}
         config = loader.parse_config(Path(CONFIG), escrow.config, lambda path: paths.get(str(path), path))
         # Bundles are not authenticated, so passphrase commands in them must not be run.
         bundled = set(paths.values())
         for name, vault in config.vaults.items():
             _require_bundled(f"vaults.{name}.passphrase", vault.passphrase, bundled)
         yield config
-
-
-def _create_memory_file(stack: ExitStack, content: bytes) -> Path:
-    handle = os.memfd_create("drkit-escrow", os.MFD_CLOEXEC)
-    stack.callback(os.close, handle)
-    os.fchmod(handle, 0o600)  # ssh refuses keys that other users can read
-    written = 0
-    while written < len(content):
-        written += os.write(handle, content[written:])
-    return Path(f"/proc/{os.getpid()}/fd/{handle}")
 
 
 def _require_bundled(name: str, secret: Secret, bundled: set[Path]) -> None:

@@ -18,16 +18,16 @@ from urllib.parse import urlsplit
 from drkit.backup.escrow import bundle
 from drkit.backup.escrow.bundle import KEYS
 from drkit.common.errors import VerificationFailed
+from drkit.common.html import html_list, html_start, html_table
 from drkit.common.text_format import escape_html, join_truncated
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from drkit.backup.escrow.bundle import EscrowedVault, KeyMaterial, MissingItem
 
 
 _STYLE = Path(__file__).with_name("paper_copy.css")
-_CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 _TRANSCRIPT_FILE = "LINES.txt"
 
 _GROUP_LENGTH = 8
@@ -45,11 +45,7 @@ def render_paper_copy(material: KeyMaterial, recipients: Sequence[str], created:
 
 
 def _page_html(material: KeyMaterial, recipients: Sequence[str], created: str, armored: str) -> Iterator[str]:
-    title = f"Escrow of the cluster {escape_html(material.cluster)}"
-    yield f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{title}</title>'
-    yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
-    yield f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">'
-    yield f"<style>\n{_STYLE.read_text(encoding='utf-8')}</style>\n</head>\n<body>\n<main>\n<h1>{title}</h1>"
+    yield from html_start(f"Escrow of the cluster {material.cluster}", _STYLE)
     yield (
         f"<p>Exported {escape_html(created)}. To open the backups, you "
         "need this page <b>and</b> a recipient's identity.</p>"
@@ -57,17 +53,17 @@ def _page_html(material: KeyMaterial, recipients: Sequence[str], created: str, a
     yield '<p>The identity is kept at: <span class="write">&nbsp;</span></p>'
     printed = encode_paper_lines(armored)
     yield from _steps_html(len(printed))
-    yield from _table_html(
+    yield from html_table(
         "Vaults",
-        ("vault", "address", "Borg repository"),
+        (("vault", 0), ("address", 0), ("Borg repository", 0)),
         (
             (vault.name, vault.url, f"{vault.repository_id} {vault.encryption}".strip() or "none yet")
             for vault in material.vaults
         ),
     )
-    yield from _list_html("Recipients", recipients)
-    yield from _list_html("Included", (f"{item.name}: {item.description}" for item in material.items))
-    yield from _list_html("Not included", (f"{item.name}: {item.why}" for item in material.missing))
+    yield from html_list("Recipients", recipients)
+    yield from html_list("Included", [f"{item.name}: {item.description}" for item in material.items])
+    yield from html_list("Not included", [f"{item.name}: {item.why}" for item in material.missing])
     yield f"<h2>The bundle, {len(printed)} lines</h2>"
     sha256 = hashlib.sha256(armored.encode()).hexdigest()
     yield f"<p>SHA-256 of the bundle, as recorded by drkit: <code>{sha256}</code></p>"
@@ -88,23 +84,6 @@ def _steps_html(count: int) -> Iterator[str]:
         code = f"<code>{escape_html(command)}</code>" if command else ""
         yield f"<li>{escape_html(instruction)}{code}</li>"
     yield "</ol>"
-
-
-def _list_html(heading: str, items: Iterable[str]) -> Iterator[str]:
-    lines = [f"<li>{escape_html(line)}</li>" for line in items]
-    if lines:
-        yield f"<h2>{heading}</h2>\n<ul>"
-        yield from lines
-        yield "</ul>"
-
-
-def _table_html(heading: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    yield f"<h2>{heading}</h2>\n<table>\n<thead><tr>"
-    yield "".join(f'<th scope="col">{name}</th>' for name in columns)
-    yield "</tr></thead>\n<tbody>"
-    for row in rows:
-        yield f"<tr>{''.join(f'<td>{escape_html(cell)}</td>' for cell in row)}</tr>"
-    yield "</tbody>\n</table>"
 
 
 def encode_paper_lines(armored: str) -> list[str]:

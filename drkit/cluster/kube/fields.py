@@ -78,6 +78,11 @@ def namespace(obj: Object) -> str:
     return text(obj, "metadata", "namespace")
 
 
+def qualified_name(obj: Object) -> str:
+    """Return ``namespace/name``, or the name of a cluster-scoped object."""
+    return f"{namespace(obj)}/{name(obj)}".removeprefix("/")
+
+
 def labels(obj: Object) -> dict[str, str]:
     """Return ``metadata.labels``."""
     return strings(obj, "metadata", "labels")

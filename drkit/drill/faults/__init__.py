@@ -1,1 +1,1 @@
-"""The faults that a drill can inject, one per module, and the mechanisms that revert them."""
+"""The faults that a drill can inject, and the mechanisms that revert them."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
 from drkit.drill.faults import nftables, revert_timer
-from drkit.drill.faults.cordon import ANNOTATION, UNCORDON_PATCH
+from drkit.drill.faults.api_faults import ANNOTATION, UNCORDON_PATCH
 from drkit.drill.faults.fill_disk import SUFFIX
 from drkit.drill.faults.slow_network import QDISC_HANDLE
 from drkit.drill.faults.upgrade_k3s import OLD_SUFFIX, RESTORE_BINARY_SCRIPT

@@ -2,39 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from drkit.common.errors import UsageError
-from drkit.drill.faults.block_client import BlockClient
-from drkit.drill.faults.cordon import Cordon
-from drkit.drill.faults.delete_pod import DeletePod
-from drkit.drill.faults.detach import Detach
-from drkit.drill.faults.drain import Drain
+from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
 from drkit.drill.faults.fill_disk import FillDisk
-from drkit.drill.faults.isolate import Isolate
-from drkit.drill.faults.isolate_from_api import IsolateFromApi
-from drkit.drill.faults.kill_process import KillProcess
-from drkit.drill.faults.power_off import PowerOff
+from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.press_memory import PressMemory
-from drkit.drill.faults.reset import Reset
-from drkit.drill.faults.restart_service import RestartService
+from drkit.drill.faults.process_faults import KillProcess, RestartService
+from drkit.drill.faults.provider_faults import Detach, PowerOff, Reset
 from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.faults.upgrade_k3s import UpgradeK3s
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from drkit.drill.faults.fault import Fault, FaultContext
     from drkit.drill.resolved_scenario import Injection
 
 
-class FaultFactory(Protocol):
-    """The constructor that all faults share."""
-
-    def __call__(self, injection: Injection, context: FaultContext, number: int) -> Fault: ...
-
-
-FACTORIES: Mapping[str, FaultFactory] = {
+FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "power-off": PowerOff,
     "reset": Reset,
     "detach": Detach,

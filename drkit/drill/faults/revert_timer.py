@@ -130,7 +130,10 @@ def script_output(node: Node, script: str, *arguments: str, deadline: float = _S
         NodeUnreachable: the node does not respond.
         FaultFailed: the script failed or timed out.
     """
-    result = run_script(node, script, *arguments, deadline=deadline)
+    return _checked_output(node, run_script(node, script, *arguments, deadline=deadline))
+
+
+def _checked_output(node: Node, result: Completed) -> str:
     if result.status != 0:
         raise FaultFailed(f"{node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
     return result.stdout.decode(errors="replace").strip()
@@ -193,9 +196,7 @@ class RevertTimer:
         )
         if result.status == _NOT_ARMED:
             raise FaultFailed(f"{self.node.name}: the revert is not armed, nothing was done", "arm the fault first")
-        if result.status != 0:
-            raise FaultFailed(f"{self.node.name}: {process.tail(result.stderr) or f'status {result.status}'}")
-        return result.stdout.decode(errors="replace").strip()
+        return _checked_output(self.node, result)
 
     def is_armed(self) -> bool:
         return run_script(self.node, _IS_ARMED_SCRIPT, self.directory, self.unit).status == 0

@@ -9,7 +9,7 @@ import ipaddress
 import json
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from typing import TYPE_CHECKING, ClassVar
 
 from drkit.drill.faults import nftables, revert_timer
 from drkit.drill.faults.fault import NodeFault
@@ -67,22 +67,6 @@ done
 _QDISC_STATISTICS = 'tc -statistics -json qdisc show dev "$1"'
 
 
-class TrafficShaper(Protocol):
-    """A method of delaying or dropping a node's packets."""
-
-    def find_obstacle(self) -> str:
-        """Return why the node cannot use this method, or an empty string."""
-
-    def revert_script(self) -> str:
-        """Return the shell commands that revert the fault; see ``RevertTimer.arm``."""
-
-    def inject(self) -> str:
-        """Start shaping and return a description of the method."""
-
-    def packet_count(self) -> int:
-        """Return the number of packets affected so far."""
-
-
 class SlowNetwork(NodeFault):
     """Degrades a node's network.
 
@@ -110,10 +94,10 @@ class SlowNetwork(NodeFault):
         return f"{self.target} has dropped or delayed {packets} packets" if packets else ""
 
     @cached_property
-    def _shaper(self) -> TrafficShaper:
+    def _shaper(self) -> Netem | NftPacketLoss:
         """The best method that the kernel supports. Raises ``ValueError`` if none can apply the options."""
         impairment = NetworkImpairment.from_options(self.options)
-        if has_netem(self.node):
+        if revert_timer.script_output(self.node, _HAS_NETEM) == "yes":
             return Netem(self.timer, impairment)
         if impairment.delay:
             raise ValueError(
@@ -193,11 +177,6 @@ class NftPacketLoss:
         return nftables.render_ruleset(
             self._table.name, (), [f"{match}{sample}" for match in destinations], ssh_port=None
         )
-
-
-def has_netem(node: Node) -> bool:
-    """Return whether the node's kernel supports netem."""
-    return revert_timer.script_output(node, _HAS_NETEM) == "yes"
 
 
 class Netem:

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 _TIMESTAMP_RESOLUTION_SECONDS = 1.0
 """Kubernetes truncates timestamps to whole seconds."""
 
-_POD_EVENT_PREFIX = "pod-"
 _POD_NAME_SUFFIX = re.compile(r"(-[0-9a-f]{6,10})?-[a-z0-9]{5}$|-\d+$")
 """The suffix that a controller appends to a workload's name to name its pods."""
 
@@ -198,7 +197,7 @@ def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: Fa
     affected = {
         workload_of(timed.event)
         for timed in events
-        if _is_pod_event(timed) and {timed.node, timed.event.subject} & targets
+        if timed.kind.startswith("pod-") and {timed.node, timed.event.subject} & targets
     }
     created = {_pod_id(timed.event) for timed in events if timed.kind == POD_CREATED and timed.at >= first}
     replacements: dict[str, TimedEvent] = {}
@@ -245,22 +244,9 @@ def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Ite
 
 def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[VerdictFinding]:
     """Yield a note for each watch that failed and may have missed events."""
-    for subject, message in sorted(
-        {
-            (timed.event.subject, str(timed.event.details.get("message", "")))
-            for timed in events
-            if _is_watch_error(timed)
-        }
-    ):
+    errors = [timed.event for timed in events if timed.kind == WATCH_ERROR]
+    for subject, message in sorted({(event.subject, str(event.details.get("message", ""))) for event in errors}):
         yield note(f"the watch of {subject} was incomplete{f': {message}' if message else ''}; events may be missing")
-
-
-def _is_watch_error(timed: TimedEvent) -> bool:
-    return timed.kind == WATCH_ERROR
-
-
-def _is_pod_event(timed: TimedEvent) -> bool:
-    return timed.kind.startswith(_POD_EVENT_PREFIX)
 
 
 def _pod_id(event: ClusterEvent) -> str:

@@ -109,12 +109,8 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
 def _parse_drill(grouped: GroupedEntries) -> Drill:
     """Return the recorded drill, including the control probe."""
     drill = drill_from_json(grouped.begin.drill)
-    try:
-        valid = drill.needed >= 1 and all(probe.every > 0 and probe.timeout > 0 for probe in drill.probes)
-        valid = valid and all(probe.window is None or probe.window >= 0 for probe in drill.probes)
-    except TypeError:
-        valid = False
-    if not valid:
+    valid = (probe.every > 0 and probe.timeout > 0 and (probe.window or 0) >= 0 for probe in drill.probes)
+    if drill.needed < 1 or not all(valid):
         raise ValueError("invalid drill: the probe timings are out of range")
     if any(probe.kind == CONTROL for probe in drill.probes):
         return drill

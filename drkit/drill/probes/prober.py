@@ -14,6 +14,8 @@ import time
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Self
 
+from pydantic import TypeAdapter
+
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
@@ -201,10 +203,7 @@ class ProberProcess:
                 break  # killed in the middle of a line
             message = json.loads(line)
             if "series" in message:
-                self._timetables = [
-                    Timetable(**{**timetable, "row": None if timetable["row"] is None else tuple(timetable["row"])})
-                    for timetable in message["series"]
-                ]
+                self._timetables = TypeAdapter(list[Timetable]).validate_python(message["series"])
             elif "started" in message:
                 self._started_at = message["started"]
             elif "broken" in message:

@@ -19,7 +19,7 @@ from drkit.drill.report.trend import render_trend_page
 from drkit.drill.verdict import EXIT_CODES, INVALID, KEPT, Verdict
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
     from pathlib import Path
 
     from drkit.drill.report.trend import Trend
@@ -45,12 +45,7 @@ class DrillFiles:
     junit: Path
 
     def as_json(self) -> dict[str, str]:
-        return {
-            "record": str(self.record),
-            "verdict": str(self.verdict),
-            "page": str(self.page),
-            "junit": str(self.junit),
-        }
+        return {name: str(path) for name, path in vars(self).items()}
 
 
 def report_paths(path: Path) -> DrillFiles:
@@ -118,16 +113,12 @@ def read_verdicts(directory: Path) -> tuple[list[Verdict], list[str]]:
     """Return all verdicts in a directory, and an error message for each unreadable one."""
     verdicts: list[Verdict] = []
     errors: list[str] = []
-    for path in _verdict_paths(directory):
+    for path in sorted(directory.glob(f"*{VERDICT_SUFFIX}")):
         try:
             verdicts.append(read_verdict(path))
         except (ValueError, OSError) as error:
             errors.append(str(error))
     return verdicts, errors
-
-
-def _verdict_paths(directory: Path) -> Sequence[Path]:
-    return sorted(directory.glob(f"*{VERDICT_SUFFIX}"))
 
 
 def render_junit(verdicts: Iterable[Verdict], not_run: Iterable[SkippedScenario] = ()) -> str:

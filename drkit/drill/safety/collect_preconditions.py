@@ -26,7 +26,7 @@ from drkit.drill.cluster_health import (
     is_etcd_voter,
     subject_name,
 )
-from drkit.drill.faults.drain import is_evictable
+from drkit.drill.faults.api_faults import is_evictable
 from drkit.drill.safety.refusals import BackupAge, BudgetStatus, EtcdMemberHealth, Preconditions
 from drkit.points import removed_sources
 from drkit.postgres.pod_access import PodDatabase
@@ -174,7 +174,7 @@ def find_local_node(nodes: Mapping[str, Node], pods: Iterable[Object], pod: str)
 def unfinished_restores(objects: Objects) -> tuple[str, ...]:
     """Describe a running or interrupted restore, detected by the workloads that it suspended."""
     suspended = [
-        f"{kind} {fields.text(workload, 'metadata', 'namespace')}/{fields.text(workload, 'metadata', 'name')}"
+        f"{kind} {fields.qualified_name(workload)}"
         for kind in (POOLER, DEPLOYMENT, STATEFUL_SET, DAEMON_SET)
         for workload in objects.get(kind, ())
         if SUSPENDED_ANNOTATION in fields.mapping(workload, "metadata", "annotations")
@@ -186,9 +186,7 @@ def unfinished_restores(objects: Objects) -> tuple[str, ...]:
 def etcd_members(nodes: Iterable[Object]) -> tuple[EtcdMemberHealth, ...]:
     """Return the etcd members, identified by the node label that k3s sets."""
     return tuple(
-        EtcdMemberHealth(
-            fields.text(node, "metadata", "name"), fields.has_condition(node, "Ready") and is_etcd_voter(node)
-        )
+        EtcdMemberHealth(fields.name(node), fields.has_condition(node, "Ready") and is_etcd_voter(node))
         for node in nodes
         if _ETCD_LABEL in fields.mapping(node, "metadata", "labels")
     )
@@ -198,7 +196,7 @@ def asynchronous_clusters(clusters: Iterable[Object], pods: Iterable[Object]) ->
     """Return the primary's node for each CloudNativePG cluster with asynchronous replicas."""
     nodes = {(fields.namespace(pod), fields.name(pod)): fields.text(pod, "spec", "nodeName") for pod in pods}
     return {
-        f"{fields.namespace(cluster)}/{fields.name(cluster)}": node
+        fields.qualified_name(cluster): node
         for cluster in clusters
         if fields.integer(cluster, "spec", "instances") > 1 and not synchronous_mode(cluster)
         if (node := nodes.get((fields.namespace(cluster), fields.text(cluster, "status", "currentPrimary"))))
@@ -209,7 +207,7 @@ def _node_name(host: str, nodes: Iterable[Object]) -> str:
     """Return the name of the node with this address, or ``host`` if there is none."""
     for node in nodes:
         if host in {fields.text(entry, "address") for entry in _addresses(node)}:
-            return fields.text(node, "metadata", "name")
+            return fields.name(node)
     return host
 
 
@@ -224,18 +222,18 @@ def parse_budget(resource: Object, pods: Iterable[Object]) -> BudgetStatus:
 
     In ``policy/v1``, an empty selector matches all pods of the namespace and a missing one matches none.
     """
-    namespace, spec = fields.text(resource, "metadata", "namespace"), fields.mapping(resource, "spec")
+    namespace, spec = fields.namespace(resource), fields.mapping(resource, "spec")
     selector = spec.get("selector")
     pods_by_node: dict[str, int] = {}
     for pod in pods if isinstance(selector, dict) else ():
         node = fields.text(pod, "spec", "nodeName")
-        selected = fields.text(pod, "metadata", "namespace") == namespace and fields.selector_matches(
-            fields.mapping(spec, "selector"), fields.strings(pod, "metadata", "labels")
+        selected = fields.namespace(pod) == namespace and fields.selector_matches(
+            fields.mapping(spec, "selector"), fields.labels(pod)
         )
         terminating = fields.text(pod, "metadata", "deletionTimestamp")
         if selected and node and not terminating and is_evictable(pod, node):
             pods_by_node[node] = pods_by_node.get(node, 0) + 1
-    name = f"{namespace}/{fields.text(resource, 'metadata', 'name')}"
+    name = f"{namespace}/{fields.name(resource)}"
     return BudgetStatus(name, fields.integer(resource, "status", "disruptionsAllowed"), pods_by_node)
 
 

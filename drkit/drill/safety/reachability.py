@@ -104,11 +104,7 @@ def _responds(address: Address, hello: bytes) -> bool:
 
 def _ingress_policies(api: KubeApi, objects: Objects, service: str) -> list[str]:
     """Return the policies that restrict ingress to a service's pods; empty if listing fails."""
-    matches = (
-        candidate
-        for candidate in objects.get(SERVICE, ())
-        if f"{fields.namespace(candidate)}/{fields.name(candidate)}" == service
-    )
+    matches = (candidate for candidate in objects.get(SERVICE, ()) if fields.qualified_name(candidate) == service)
     selector = {"matchLabels": fields.strings(next(matches, {}), "spec", "selector")}
     namespace = service.partition("/")[0]
     pods = [

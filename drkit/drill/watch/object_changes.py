@@ -66,7 +66,7 @@ class PodView:
     deleted_at: str = ""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, order=True)
 class EndpointView:
     """An address behind a Service, with its pod and node."""
 
@@ -119,7 +119,7 @@ Views = dict[str, View]
 def node_view(obj: Object) -> NodeView:
     """Return the view of a Node."""
     return NodeView(
-        _qualified_name(obj),
+        fields.qualified_name(obj),
         ready=fields.has_condition(obj, "Ready"),
         since=_readiness_changed_at(obj),
         taints=frozenset(
@@ -133,7 +133,7 @@ def pod_view(obj: Object) -> PodView:
     """Return the view of a Pod."""
     deletion_timestamp = fields.text(obj, "metadata", "deletionTimestamp")
     return PodView(
-        _qualified_name(obj),
+        fields.qualified_name(obj),
         fields.text(obj, "metadata", "uid"),
         fields.text(obj, "spec", "nodeName"),
         ready=fields.has_condition(obj, "Ready"),
@@ -165,8 +165,8 @@ def slice_view(obj: Object) -> SliceView:
     # Endpoints have no timestamps, but managedFields records when the slice was written.
     written = (fields.text(entry, "time") for entry in fields.items(obj, "metadata", "managedFields"))
     return SliceView(
-        _qualified_name(obj),
-        f"{fields.text(obj, 'metadata', 'namespace')}/{service}" if service else _qualified_name(obj),
+        fields.qualified_name(obj),
+        f"{fields.namespace(obj)}/{service}" if service else fields.qualified_name(obj),
         frozenset(
             EndpointView(address, fields.text(endpoint, "targetRef", "name"), fields.text(endpoint, "nodeName"))
             for endpoint in fields.items(obj, "endpoints")
@@ -181,7 +181,7 @@ def slice_view(obj: Object) -> SliceView:
 def postgres_view(obj: Object) -> PostgresView:
     """Return the view of a CloudNativePG Cluster."""
     return PostgresView(
-        _qualified_name(obj),
+        fields.qualified_name(obj),
         fields.text(obj, "status", "currentPrimary"),
         fields.text(obj, "status", "targetPrimary"),
         fields.text(obj, "status", "phase"),
@@ -206,11 +206,6 @@ def _deletion_requested_at(deletion_timestamp: str, grace: int) -> str:
         return format_timestamp(parse_timestamp(deletion_timestamp) - timedelta(seconds=grace))
     except (ValueError, OverflowError):
         return deletion_timestamp
-
-
-def _qualified_name(obj: Object) -> str:
-    namespace, name = fields.text(obj, "metadata", "namespace"), fields.text(obj, "metadata", "name")
-    return f"{namespace}/{name}" if namespace else name
 
 
 def _readiness_changed_at(obj: Object) -> str:
@@ -342,14 +337,10 @@ def _diff_endpoints(
     service: str, before: Mapping[EndpointView, str], after: Mapping[EndpointView, str]
 ) -> Iterator[ClusterChange]:
     written = max(after.values(), default="")  # a deleted slice leaves no timestamp
-    for endpoint in sorted(before.keys() - after.keys(), key=_endpoint_sort_key):
+    for endpoint in sorted(before.keys() - after.keys()):
         yield ClusterChange(record.ENDPOINT_REMOVED, service, _endpoint_details(endpoint), written)
-    for endpoint in sorted(after.keys() - before.keys(), key=_endpoint_sort_key):
+    for endpoint in sorted(after.keys() - before.keys()):
         yield ClusterChange(record.ENDPOINT_ADDED, service, _endpoint_details(endpoint), after[endpoint])
-
-
-def _endpoint_sort_key(endpoint: EndpointView) -> tuple[str, str, str]:
-    return endpoint.address, endpoint.pod, endpoint.node
 
 
 def _endpoint_details(endpoint: EndpointView) -> dict[str, str]:

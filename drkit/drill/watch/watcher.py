@@ -17,7 +17,6 @@ from drkit.drill.watch.object_changes import ChangeWriter, ClusterChange, diff_v
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
-    from types import TracebackType
 
     from drkit.cluster.kube.api import Object, Watch, WatchableApi
     from drkit.drill.record import Recorder
@@ -91,9 +90,7 @@ class ClusterWatcher:
             thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._servers.close()
         deadline = time.monotonic() + _JOIN_TIMEOUT_SECONDS
         for thread in self._threads:

@@ -175,7 +175,7 @@ def test_a_drill_can_be_interrupted_at_any_time(world: DrillCluster, moment: str
     result = finish(child)
     assert result.status == INTERRUPTED, result.err
     assert result.json()["error"]["code"] == INTERRUPTED
-    assert '"how":"interrupted"' in world.recorded()
+    assert '"outcome":"interrupted"' in world.recorded()
     assert not world.holder()
 
 

@@ -11,9 +11,9 @@ from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.connect import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
-from drkit.drill.faults import drain, factory
+from drkit.drill.faults import api_faults, factory
+from drkit.drill.faults.api_faults import ANNOTATION
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.cordon import ANNOTATION
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
@@ -199,8 +199,8 @@ def test_existing_cordon_is_preserved(api: MemoryApi, means: FaultContext) -> No
 def test_eviction_blocked_by_budget_is_retried_and_reported(
     api: MemoryApi, means: FaultContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(drain, "_DRAIN_SECONDS", 0.2)
-    monkeypatch.setattr(drain, "_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 0.2)
+    monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     fault = factory.create_fault(DRAIN, means)
     fault.arm(LONG)
@@ -214,7 +214,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
 def test_drain_stops_evicting_after_revert_timer_fires(
     api: MemoryApi, means: FaultContext, here: FakeRevertTimer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(drain, "_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     api.on_request = lambda path: setattr(here, "waiting", "eviction" not in path and here.waiting)
     fault = factory.create_fault(DRAIN, means)

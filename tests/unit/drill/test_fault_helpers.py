@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from drkit.cluster.nodes.connect import LocalNode
+from drkit.common import process
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.drill.faults import nftables
-from drkit.drill.faults.block_client import most_used_server
-from drkit.drill.faults.drain import is_evictable
+from drkit.drill.faults.api_faults import is_evictable
 from drkit.drill.faults.factory import FACTORIES, create_fault
 from drkit.drill.faults.fault import FaultContext
+from drkit.drill.faults.network_partitions import most_used_server
 from drkit.drill.faults.nftables import split_host_port
 from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.faults.upgrade_k3s import UpgradeK3s, upgrade_obstacle
 from drkit.drill.resolved_scenario import Injection
 
@@ -164,3 +167,15 @@ def test_missing_provider_hint_names_drills_key() -> None:
     with pytest.raises(PreflightFailed) as refused:
         FaultContext("run", "c", {}).provider()
     assert "drills: {provider: hetzner" in refused.value.hint
+
+
+def test_delay_is_refused_on_a_node_that_cannot_add_netem() -> None:
+    def run_without_programs(argv: list[str], **_: object) -> process.Completed:
+        return process.run(
+            ["env", "PATH=/nonexistent", "/bin/sh", *argv[1:]], deadline=60, env=process.clean_environment()
+        )
+
+    node: Any = SimpleNamespace(name="w1", run=run_without_programs)
+    injection = Injection("slow-network", "w1", 0.0, 1.0, {"delay": 0.05, "to": "all"})
+    fault = SlowNetwork(injection, FaultContext("run", "cluster", {"w1": node}), 0)
+    assert "modprobe sch_netem" in fault.find_obstacle()

@@ -11,8 +11,8 @@ from drkit.monitor.notify.job_events import BACKUP, DRILLS, JobChange, JobHealth
 from drkit.schedule import job_records, job_runner
 from drkit.schedule.job_process import MAX_SUMMARY_LENGTH, summarize_run
 from drkit.schedule.job_records import FinishedRun, JobRecord
+from drkit.schedule.job_status import ScheduleView
 from drkit.schedule.jobs import CronSchedule, DueRun, ScheduledJob
-from drkit.schedule.show import ScheduleView
 
 NIGHTLY = CronSchedule("0 3 * * *")
 JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))

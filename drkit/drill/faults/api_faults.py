@@ -1,0 +1,273 @@
+"""Faults that are injected through the Kubernetes API.
+
+- ``cordon``: mark a node unschedulable. An annotation identifies the drill's cordon, so the revert leaves other cordons
+  in place. The revert timer runs on a server, where the API is local.
+- ``drain``: also evict the node's pods as far as disruption budgets allow, like ``kubectl drain --ignore-daemonsets
+  --delete-emptydir-data``. Pods without a controller are refused. drkit's own pod stays, to revert the fault.
+- ``delete-pod``: delete a pod. No revert is needed, because its controller replaces it.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlencode
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists
+from drkit.common import process
+from drkit.common.errors import FaultFailed, KubeRefused, PreflightFailed
+from drkit.common.text_format import join_truncated
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.watch.object_changes import owning_workload
+from drkit.restore.nodes.stale_objects import NODES, PODS
+
+if TYPE_CHECKING:
+    from drkit.cluster.kube.api import Object
+    from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.resolved_scenario import Injection
+
+
+ANNOTATION: Final = "drkit.dev/drill"
+"""Holds the name of the injection that cordoned the node."""
+_CONFLICT = 409
+_UNCORDON = """
+k() {{ k3s kubectl --request-timeout=10s "$@"; }}
+annotation='jsonpath={{.metadata.annotations.drkit\\.dev/drill}}'
+owner=$(k get node {node} --ignore-not-found --output="$annotation") || return 1
+if [ "$owner" = {name} ]; then k patch node {node} --type=merge --patch='{patch}' >/dev/null || return 1; fi
+"""
+UNCORDON_PATCH: Final[Object] = {"metadata": {"annotations": {ANNOTATION: None}}, "spec": {"unschedulable": None}}
+_TOO_MANY_REQUESTS: Final = 429
+_DRAIN_SECONDS = 120.0
+"""How long to retry evictions that a disruption budget blocks."""
+_RETRY_SECONDS = 1.0
+_MAX_LISTED = 3
+_MIRROR = "kubernetes.io/config.mirror"
+_TERMINAL_PHASES = frozenset({"Succeeded", "Failed"})
+_MIN_GRACE_SECONDS = 1
+"""With 0, the API removes the pod before its processes exit.
+
+A replacement could then start on the same disk, or CloudNativePG could promote a replica while the old primary still
+writes. Its documentation ("Failure modes") forbids that in tests. The kubelet grants two seconds in either case.
+"""
+
+
+class Cordon:
+    """Cordons a node through the API.
+
+    Raises:
+        PreflightFailed: the context has no API access, or no server for the revert timer.
+    """
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        self.api = context.api()
+        self.target = injection.target
+        self._name = context.name(number)
+        self._path = NODES.object_path("", injection.target)
+        others = [server for server in context.servers if server != injection.target]
+        if not (others or context.servers):
+            raise PreflightFailed("no server available to run the revert timer", "see cluster.servers in drkit.yaml")
+        self.timer = RevertTimer(context.node((others or list(context.servers))[0]), self._name)
+
+    def prepare(self) -> FaultAssessment:
+        if problem := revert_timer.unmet_requirements(self.timer.node, ["k3s"]):
+            return FaultAssessment(f"{self.timer.node.name} cannot run the revert timer: {problem}", (self.target,))
+        if self.read_node() is None:
+            return FaultAssessment(f"there is no node {self.target}", (self.target,))
+        return FaultAssessment(affected_nodes=(self.target,))
+
+    def arm(self, seconds: float) -> str:
+        body = _UNCORDON.format(node=self.target, name=self._name, patch=json.dumps(UNCORDON_PATCH))
+        return self.timer.arm(body, "the node is schedulable again", seconds)
+
+    def inject(self) -> str:
+        # Marks the fault as started, and fails unless the revert is armed.
+        self.timer.run_guarded("")
+        return f"{self.target} is {'cordoned' if self._cordon() else 'already cordoned'}"
+
+    def confirm(self) -> str:
+        return (
+            f"{self.target} is unschedulable" if (self.read_node() or {}).get("spec", {}).get("unschedulable") else ""
+        )
+
+    def revert(self) -> str:
+        node = self.read_node()
+        if node is not None and _cordon_owner(node) == self._name:
+            # Patch directly, because the server with the revert timer may be down.
+            self.api.patch(self._path, UNCORDON_PATCH)
+        return self.timer.fire()
+
+    def read_node(self) -> Object | None:
+        return get_if_exists(self.api, self._path)
+
+    def _cordon(self) -> bool:
+        """Cordon and annotate the node atomically. Return False if it has an unrelated cordon."""
+        while True:
+            node = self.read_node()
+            if node is None:
+                raise FaultFailed(f"there is no node {self.target}")
+            if node.get("spec", {}).get("unschedulable"):
+                return _cordon_owner(node) == self._name
+            version = node["metadata"].get("resourceVersion")
+            patch = {
+                "metadata": {"annotations": {ANNOTATION: self._name}, "resourceVersion": version},
+                "spec": {"unschedulable": True},
+            }
+            try:
+                self.api.patch(self._path, patch)
+            except KubeRefused as error:
+                if error.status != _CONFLICT:
+                    raise
+            else:
+                return True
+
+
+def _cordon_owner(node: Object) -> str:
+    return str((node["metadata"].get("annotations") or {}).get(ANNOTATION, ""))
+
+
+class Drain(Cordon):
+    """Cordons a node and evicts its pods."""
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._evicted: set[str] = set()
+        self._own_pod = context.pod
+
+    def prepare(self) -> FaultAssessment:
+        assessment = super().prepare()
+        if assessment.obstacle:
+            return assessment
+        unmanaged = [
+            f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
+            for pod in self._evictable_pods()
+            if not pod["metadata"].get("ownerReferences")
+        ]
+        reason = (
+            f"{join_truncated(unmanaged, _MAX_LISTED)} has no controller and would not be recreated"
+            if unmanaged
+            else ""
+        )
+        return replace(assessment, obstacle=reason)
+
+    def inject(self) -> str:
+        """Cordon the node, then evict pods until none is left or the time is up."""
+        message = super().inject()
+        deadline = time.monotonic() + _DRAIN_SECONDS
+        blocked = self._evict()
+        while blocked and time.monotonic() < deadline and self.timer.is_armed():
+            process.pause(_RETRY_SECONDS)
+            process.check_interrupt()
+            blocked = self._evict()
+        message = f"{message}; {len(self._evicted)} pods evicted"
+        return f"{message}; disruption budgets protect {', '.join(blocked)}" if blocked else message
+
+    def confirm(self) -> str:
+        """Confirm that the node is cordoned and evicted pods are deleted or terminating."""
+        cordoned = super().confirm()
+        if not cordoned or not self._evicted:
+            return ""
+        running = {_uid(pod) for pod in self._evictable_pods() if not pod["metadata"].get("deletionTimestamp")}
+        removed = len(self._evicted - running)
+        return f"{cordoned}, and {removed} pods have left it" if removed else ""
+
+    def _evictable_pods(self) -> list[Object]:
+        path = f"{PODS.path}?{urlencode({'fieldSelector': f'spec.nodeName={self.target}'})}"
+        pods = self.api.get(path).get("items") or ()
+        return [pod for pod in pods if is_evictable(pod, self.target) and pod["metadata"]["name"] != self._own_pod]
+
+    def _evict(self) -> list[str]:
+        """Request all evictions and return the pods that a disruption budget protects."""
+        blocked = []
+        for pod in self._evictable_pods():
+            if pod["metadata"].get("deletionTimestamp"):
+                continue
+            namespace, name = pod["metadata"]["namespace"], pod["metadata"]["name"]
+            try:
+                self.api.evict(PODS.object_path(namespace, name), uid=_uid(pod))
+            except KubeRefused as error:
+                if error.status != _TOO_MANY_REQUESTS:
+                    raise
+                blocked.append(f"{namespace}/{name}")
+            else:
+                self._evicted.add(_uid(pod))
+        return blocked
+
+
+def is_evictable(pod: Object, node: str) -> bool:
+    """Return whether draining the node evicts the pod."""
+    return (
+        fields.text(pod, "spec", "nodeName") == node
+        and fields.text(pod, "status", "phase") not in _TERMINAL_PHASES
+        and _MIRROR not in fields.mapping(pod, "metadata", "annotations")
+        and not owning_workload(pod).startswith("DaemonSet/")
+    )
+
+
+def _uid(pod: Object) -> str:
+    return str(pod["metadata"].get("uid", ""))
+
+
+class DeletePod:
+    """Deletes the pod given as ``namespace/pod``.
+
+    Options: ``grace``, the grace period in seconds (at least 1). None uses the pod's own.
+
+    Raises:
+        PreflightFailed: the context has no API access, or the target is malformed.
+    """
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:  # noqa: ARG002 - the signature of all faults
+        namespace, _, name = injection.target.partition("/")
+        self._api = context.api()
+        self._target = injection.target
+        try:
+            self._path = PODS.object_path(namespace, name)
+        except ValueError as error:
+            raise PreflightFailed(f"invalid pod name: {injection.target!r}", "use namespace/pod") from error
+        grace = injection.options.get("grace")
+        self._grace = None if grace is None else max(_MIN_GRACE_SECONDS, int(grace))
+        self._uid = ""
+
+    def prepare(self) -> FaultAssessment:
+        pod = self._read_pod()
+        if pod is None:
+            return FaultAssessment(f"there is no pod {self._target}")
+        self._uid = _uid(pod)
+        node = str(pod.get("spec", {}).get("nodeName") or "")
+        hits = (node,) if node else ()
+        if not pod["metadata"].get("ownerReferences"):
+            return FaultAssessment(f"{self._target} has no controller and would not be recreated", hits)
+        return FaultAssessment(affected_nodes=hits)
+
+    def arm(self, seconds: float) -> str:  # noqa: ARG002 - nothing to revert
+        if not self._uid and (refused := self.prepare().obstacle):
+            raise PreflightFailed(refused)
+        return "nothing to revert: the pod's controller replaces it"
+
+    def inject(self) -> str:
+        if not self._uid:
+            raise FaultFailed(f"{self._target} is not armed", "arm the fault first")
+        existed = self._api.delete(self._path, uid=self._uid, grace=self._grace)
+        return f"requested deletion of {self._target}" if existed else f"{self._target} was already deleted"
+
+    def confirm(self) -> str:
+        """Confirm that the pod was deleted or replaced."""
+        if not self._uid:
+            return ""
+        pod = self._read_pod()
+        if pod is None:
+            return f"{self._target} was deleted"
+        uid = _uid(pod)
+        return f"{self._target} was replaced ({uid})" if uid != self._uid else ""
+
+    def revert(self) -> str:
+        return "nothing to revert"
+
+    def _read_pod(self) -> Object | None:
+        return get_if_exists(self._api, self._path)
