@@ -24,6 +24,7 @@ from bench import (
     listings,
     manifest_apply,
     manifest_export,
+    point_in_time,
     probes,
 )
 from bench.backup_tools import BORGMATIC, ROOT, install_borgmatic, run
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 
-PARTS = ("help", "backup", "restore", "points", "manifests", "apply", "cluster", "rebuild", "probes")
+PARTS = ("help", "backup", "restore", "rpo", "points", "manifests", "apply", "cluster", "rebuild", "probes")
 KUBERNETES_PARTS = ("manifests", "apply", "cluster", "rebuild")
 """These build Kubernetes or start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
@@ -59,6 +60,9 @@ class Scale:
     """Seconds of each round of probes."""
     patience: float
     """Maximum seconds to wait for an idle machine before each run."""
+    quick: bool = False
+    kills: int = 20
+    """How often the primary is killed to measure the RPO. Each kill takes almost two minutes."""
 
 
 def _choose_scale(arguments: argparse.Namespace) -> Scale:
@@ -71,6 +75,8 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
             helps=1,
             objects=(500, 1000),
             probing=3,
+            kills=1,
+            quick=True,
             patience=0 if idle_timeout is None else idle_timeout,
         )
     return Scale(
@@ -80,6 +86,7 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
         helps=10,
         objects=(5_000, 20_000),
         probing=15,
+        kills=arguments.rounds or 20,
         patience=20 if idle_timeout is None else idle_timeout,
     )
 
@@ -100,10 +107,16 @@ def _run_benchmarks(
     testbed: Testbed, results: Results, scale: Scale, parts: Sequence[str], baseline: Path | None
 ) -> dict[str, str]:
     """Run the selected benchmarks, continuing after a failure, and return the errors by benchmark."""
+
+    def restore() -> None:
+        database_restore.measure(testbed, results, scale.rounds)
+        point_in_time.measure_restore(testbed, results, scale.rounds)
+
     benchmarks: dict[str, Callable[[], None]] = {
         "help": lambda: listings.measure_help(testbed, results, scale.helps),
         "backup": lambda: database_backup.measure(testbed, results, scale.rounds, baseline),
-        "restore": lambda: database_restore.measure(testbed, results, scale.rounds),
+        "restore": restore,
+        "rpo": lambda: point_in_time.measure_rpo(testbed, results, scale.kills, quick=scale.quick),
         "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
         "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
@@ -165,6 +178,7 @@ def main() -> int:
         figures = [
             *database_backup.figures(results),
             *database_restore.figures(results),
+            *point_in_time.figures(results),
             *listings.figures(results),
             *manifest_export.figures(results),
             *manifest_apply.figures(results),

@@ -138,22 +138,25 @@ def _pids(directory: Path, box: BorgServer) -> Mapping[str, int]:
     return {"postgresql": int(postmaster), "sshd": int(sshd)}
 
 
-def _create_databases(testbed: Testbed) -> None:
+def create_accounts(testbed: Testbed, database: str, *, seed: float) -> None:
     """Create pgbench's tables with random filler, because pgbench's blanks would compress to nothing."""
+    testbed.recreate(database)
+    branches = max(1, testbed.rows // 100_000)
+    testbed.execute(
+        database,
+        f"select setseed({seed})",  # Borg would deduplicate identical databases
+        _SCHEMA,
+        f"insert into accounts select i, (i - 1) / 100000 + 1, 0, {_FILLER} from generate_series(1, {testbed.rows}) i",
+        f"insert into tellers select i, (i - 1) / 10 + 1, 0, null from generate_series(1, {branches * 10}) i",
+        f"insert into branches select i, 0, null from generate_series(1, {branches}) i",
+        "alter table accounts add primary key (aid)",
+        "vacuum analyze",
+    )
+
+
+def _create_databases(testbed: Testbed) -> None:
     for number, database in enumerate(DATABASES, 1):
-        testbed.recreate(database)
-        branches = max(1, testbed.rows // 100_000)
-        testbed.execute(
-            database,
-            f"select setseed({number / 10})",  # Borg would deduplicate identical databases
-            _SCHEMA,
-            f"insert into accounts select i, (i - 1) / 100000 + 1, 0, {_FILLER}"
-            f" from generate_series(1, {testbed.rows}) i",
-            f"insert into tellers select i, (i - 1) / 10 + 1, 0, null from generate_series(1, {branches * 10}) i",
-            f"insert into branches select i, 0, null from generate_series(1, {branches}) i",
-            "alter table accounts add primary key (aid)",
-            "vacuum analyze",
-        )
+        create_accounts(testbed, database, seed=number / 10)
     testbed.recreate(TINY)
     testbed.execute(
         TINY, "create table notes (id integer primary key, note text)", "insert into notes values (1, 'one')"

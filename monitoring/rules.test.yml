@@ -349,3 +349,18 @@ tests:
               summary: "drkit metrics are missing"
               description: "drkit is not exporting metrics, or Prometheus is not scraping them. No other drkit alert can fire."
               runbook: runbooks/alerts/jobs-not-running.md
+
+  - name: WAL that stays behind
+    interval: 5m
+    input_series:
+      - {series: 'drkit_wal_healthy{cluster="docfast",source="database/a"}', values: "1 0 0 1 0x10"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: DrkitWalUnhealthy, exp_alerts: []}
+      - eval_time: 40m
+        alertname: DrkitWalUnhealthy
+        exp_alerts:
+          - exp_labels: {cluster: docfast, source: database/a, severity: critical}
+            exp_annotations:
+              summary: "docfast: the WAL of database/a is behind or has a gap"
+              description: "Recent writes could not be restored. Run `drkit status` to see the lag and the reason."
+              runbook: runbooks/alerts/backup-is-late.md

@@ -45,6 +45,15 @@ groups:
           description: "The backup is older than the vault's schedule allows. Backups are failing or not running."
           runbook: runbooks/alerts/backup-is-late.md
 
+      - alert: DrkitWalUnhealthy
+        expr: drkit_wal_healthy == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }}: the WAL of {{ $labels.source }} is behind or has a gap"
+          description: "Recent writes could not be restored. Run `drkit status` to see the lag and the reason."
+          runbook: runbooks/alerts/backup-is-late.md
+
       - alert: DrkitSourceFailed
         expr: drkit_source_result{result=~"partial|failed"} == 1
         for: 15m

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from drkit.backup import prepare_vaults
+from drkit.common.config.sections import WAL
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.text_format import first_lines
 from drkit.points import accepted_losses, archive_names, catalog, removed_sources, retention, shrinkage
@@ -23,6 +24,7 @@ from drkit.points.missing_archives import (
     record_from_listing,
     write_recorded_archives,
 )
+from drkit.points.wal_archive import WalArchive
 from drkit.providers.hetzner import storage_box
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.vault import VaultListing
@@ -118,7 +120,8 @@ class PruneRun:
         with ExitStack() as stack:
             if carry_out:
                 self._lock(stack, "drkit prune")
-            states, catalogue = self._inspect(accepted)
+            states, catalogue = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
+            expired = self._expired_wal(accepted, record=carry_out)
             results = []
             unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
@@ -134,10 +137,20 @@ class PruneRun:
                 )
             if carry_out:
                 self._snapshot(states)
+                for vault, names in expired.items():
+                    self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
                     listed = {point.id for point in catalogue.points if {*point.vaults} - {state.vault.name}}
                     self._remove(state, result.removed, listed)
-            return results
+            return [replace(result, removed=[*result.removed, *expired.get(result.vault, ())]) for result in results]
+
+    def _expired_wal(self, accepted: Collection[str], *, record: bool) -> dict[str, list[str]]:
+        if not self._config.continuous:
+            return {}
+        from drkit.backup.continuous.maintenance import plan_pruning  # noqa: PLC0415 - slow import
+
+        archive = WalArchive(self._config, self._vaults, self._reporter)
+        return plan_pruning(archive, self._clock.now(), accepted, record=record)
 
     def drop(self, point_id: str) -> None:
         """Remove one point from all vaults, whether or not retention keeps it.
@@ -149,6 +162,7 @@ class PruneRun:
         with ExitStack() as stack:
             self._lock(stack, "drkit points drop")
             states, catalogue = self._inspect(())
+            self._expired_wal((), record=False)  # compacting would also make the loss of a base backup final
             point = catalogue.find(point_id)
             if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(

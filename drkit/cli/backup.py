@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from drkit.cli.common import ConfirmOption, require_cluster_name
+from drkit.common.errors import BackupFailed, DrkitError, UsageError
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -23,6 +26,8 @@ from drkit.cli.completion import cache_names
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from drkit.backup.backup_run import BackupOutcome
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
@@ -46,17 +51,38 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def backup(
     what: Annotated[BackupScope | None, typer.Argument(help="Back up only this group. Default: everything.")] = None,
+    final: Annotated[
+        bool, typer.Option("--final", help="Before a move: make all databases read-only, so that no write is lost.")
+    ] = False,
+    reopen: Annotated[bool, typer.Option("--reopen", help="Only make the databases writable after --final.")] = False,
+    confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster and seal a signed recovery point."""
     config = _read_config(config_file)
-    with reporter() as progress:
+    if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
+        raise UsageError("expected either --final or --reopen, for everything or for databases")
+    if reopen:
+        _reopen(config, as_json=as_json)
+        return
+    if final:
+        consequence = "--final disconnects all clients of the databases and leaves the databases read-only"
+        require_cluster_name(config.cluster.name, given=confirm, consequence=consequence)
+    _back_up(what, config, as_json=as_json, final=final)
+
+
+def _back_up(what: BackupScope | None, config: Config, *, as_json: bool, final: bool) -> None:
+    with reporter() as progress, _read_only(config, progress) if final else nullcontext():
         outcome = (
             _seal_job_archives(config, progress)
             if config.sealing == "together"
             else _run_backup(what, config, progress)
         )
+        streams = _back_up_streams(config, progress) if what in {None, BackupScope.DATABASES} else {}
+        failed = (outcome and outcome.incomplete_in) or any("error" in result for result in streams.values())
+        if final and failed:
+            raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
     if outcome is None:
         if as_json:
             show_json({"id": None, "complete": True, "incomplete_in": [], "unsealed": {}, "point": None})
@@ -64,9 +90,54 @@ def backup(
             print(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
     cache_names(config, {outcome.descriptor.id: [source.name for source in outcome.descriptor.sources]}, add=True)
-    _print_outcome(outcome, as_json=as_json, sealed=config.sealing != "later")
-    if outcome.incomplete_in:
+    _print_outcome(outcome, streams, as_json=as_json, sealed=config.sealing != "later")
+    if failed:
         raise typer.Exit(3)
+
+
+@contextmanager
+def _read_only(config: Config, progress: Reporter) -> Iterator[None]:
+    from drkit.backup.final_backup import read_only
+    from drkit.backup.sources.from_config import configured_sources
+
+    with read_only(configured_sources(config)):
+        yield
+    progress.note("the databases stay read-only; move them with drkit restore, or go back with drkit backup --reopen")
+
+
+def _reopen(config: Config, *, as_json: bool) -> None:
+    from drkit.backup.final_backup import reopen
+    from drkit.backup.sources.from_config import configured_sources
+
+    names = reopen(configured_sources(config))
+    if as_json:
+        show_json({"reopened": names})
+    else:
+        print(printable(f"writable again: {', '.join(names)}") if names else "no database was made read-only")
+
+
+def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, Any]]:
+    """Store the WAL of each continuously archived server, and a base backup if one is due."""
+    if not config.continuous:
+        return {}
+    from drkit.backup.continuous.base_backup import back_up_stream
+    from drkit.backup.continuous.streams import configured_streams
+    from drkit.common.clock import format_timestamp
+    from drkit.points.wal_archive import WalArchive
+    from drkit.vault.configured import open_vaults
+
+    archive = WalArchive(config, open_vaults(config), progress)
+    results: dict[str, dict[str, Any]] = {}
+    for stream in configured_streams(config):
+        try:
+            mark, base = back_up_stream(archive, stream)
+        except DrkitError as error:
+            progress.warn(f"continuous archiving failed: {error.message}" + (f" ({error.hint})" if error.hint else ""))
+            results[stream.name] = {"error": error.message}
+        else:
+            progress.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")
+            results[stream.name] = {"until": format_timestamp(mark.time), "base_backup": base is not None}
+    return results
 
 
 def _run_backup(scope: BackupScope | None, config: Config, progress: Reporter) -> BackupOutcome | None:
@@ -114,7 +185,7 @@ def _read_config(config_file: ConfigOption) -> Config:
     return load_config(find_config(config_file))
 
 
-def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> None:
+def _print_outcome(outcome: BackupOutcome, streams: dict[str, dict[str, Any]], *, as_json: bool, sealed: bool) -> None:
     from drkit.cluster.volume_claims import format_volume
 
     point = outcome.descriptor
@@ -128,6 +199,7 @@ def _print_outcome(outcome: BackupOutcome, *, as_json: bool, sealed: bool) -> No
                 "unsealed": unsealed,
                 "shrinkage": [asdict(notice) for notice in outcome.shrinkage],
                 "point": point.as_json(),
+                **({"continuous": streams} if streams else {}),
             }
         )
         return

@@ -25,6 +25,7 @@ from drkit.common.text_format import fit_table, printable, printable_lines, wrap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
+    from drkit.backup.continuous.maintenance import ContinuousStatus
     from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
     from drkit.monitor.status.assess import StatusAssessment
@@ -76,6 +77,16 @@ class CommandSetup:
         if name not in self.vaults:
             raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
         return self.vaults[name]
+
+    def continuous_status(self) -> tuple[ContinuousStatus, ...]:
+        """Return the recovery periods and the lag of each source with ``continuous: true``."""
+        if not self.config.continuous:
+            return ()
+        from drkit.backup.continuous.maintenance import continuous_status
+        from drkit.common.clock import SystemClock
+        from drkit.points.wal_archive import WalArchive
+
+        return continuous_status(WalArchive(self.config, self.vaults, reporter()), SystemClock().now())
 
     def read_catalog(self, *, from_vault: str = "") -> Catalog:
         """Read the catalog, and classify missing archives as pruned or lost.
@@ -140,7 +151,7 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     collected = gather_facts(
         setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
     )
-    collected = replace(collected, scheduler=job_status.read_scheduler_facts(setup.config))
+    collected = replace(collected, scheduler=job_status.read_scheduler_facts(setup.config), continuous=setup.continuous_status())
     return assess_status(collected), listings.fatal_error
 
 

@@ -154,6 +154,12 @@ def balancer(
         print(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
 
 
+class RehearsalDrill(StrEnum):
+    """A drill that destroys the cluster."""
+
+    DATABASE_LOST = "database-lost-to-the-minute"
+
+
 class RehearsalMode(StrEnum):
     """The restore mode of a rehearsal."""
 
@@ -163,6 +169,10 @@ class RehearsalMode(StrEnum):
 
 @handle_errors
 def rehearse(
+    drill: Annotated[
+        RehearsalDrill | None,
+        typer.Argument(help="Archive the WAL under load. Exit with 21 if more than the last minute is lost."),
+    ] = None,
     name: NameOption = "rehearsal",
     mode: Annotated[
         RehearsalMode, typer.Option(help="Keep the cluster's identity (etcd), or create a new one (manifests).")
@@ -183,15 +193,20 @@ def rehearse(
     from drkit.lab.rehearse import rehearse as run_rehearsal
 
     with reporter() as progress:
-        document = run_rehearsal(client, spec, mode.value, progress, keep=keep)
-    if as_json:
-        show_json(document)
-        return
+        document = run_rehearsal(client, spec, mode.value, progress, keep=keep, under_load=drill is not None)
+    (show_json if as_json else _print_rehearsal)(document)
+    if drill and not document["writes"]["kept"]:
+        raise typer.Exit(21)
+
+
+def _print_rehearsal(document: dict[str, Any]) -> None:
     print(
         f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match"
     )
     for host, site in document["sites"].items():
         print(f"http://{host}/health answers {site['health']}, {site['there']} of {site['documents']} documents")
+    if writes := document.get("writes"):
+        print("writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items()))
     print(f"report         {document['report']}")
 
 

@@ -71,15 +71,21 @@ def _list(config_file: Path | None, *, as_json: bool) -> None:
     catalog = setup.read_catalog()
     for problem in catalog.problems:
         reporter().warn(f"{problem.message}" + (f" ({problem.hint})" if problem.hint else ""))
+    continuous = setup.continuous_status()
     if as_json:
         problems = [problem.message for problem in catalog.problems]
-        show_json({"points": [point_as_json(point) for point in catalog.points], "problems": problems})
+        periods = {"continuous": [vars(status) for status in continuous]} if continuous else {}
+        show_json({"points": [point_as_json(point) for point in catalog.points], "problems": problems, **periods})
     elif catalog.points:
         _print_list(catalog)
     elif catalog.problems:
         print(f"no trusted recovery point; {len(catalog.problems)} untrusted or unreadable")
     else:
         print("no recovery point yet; create one: drkit backup")
+    for status in () if as_json else continuous:
+        covered = " and ".join(f"from {first} to {last}" for first, last in status.periods)
+        lines = (covered and f"recoverable to any second {covered}", status.problem)
+        print(printable(f"{status.source}: {'; '.join(filter(None, lines))}"))
     if not catalog.points and any(isinstance(problem, WrongKey) for problem in catalog.problems):
         raise typer.Exit(WrongKey.exit_code)
 

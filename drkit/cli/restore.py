@@ -39,7 +39,7 @@ def restore(
     at: Annotated[
         str,
         typer.Option(
-            "--at", metavar="TIME", help="Use the newest backup of each source at or before this time (ISO 8601, UTC)."
+            "--at", metavar="TIME", help="Restore the newest state at or before this time (ISO 8601, UTC)."
         ),
     ] = "",
     mode: Annotated[

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -11,16 +12,18 @@ from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_takeover
 from drkit.common.clock import SystemClock
-from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed, UsageError
+from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
 from drkit.points.archive_names import slug
 from drkit.points.missing_archives import missing_points, read_all_recorded_archives, require_point
 from drkit.points.removed_sources import expected_sources_if_any
 from drkit.points.selection import require_configured_vaults
+from drkit.points.wal_archive import WalArchive
 from drkit.restore import teardown
 from drkit.restore.cluster_restore import ClusterRestore
 from drkit.restore.context import RestoreContext
 from drkit.restore.databases.database_actions import DatabaseRestore
+from drkit.restore.databases.point_in_time import RECOVERED, RECOVERED_FILES, PointInTimeRecovery
 from drkit.restore.engine import attempt, journal, report_output, restore_report
 from drkit.restore.engine.attempt import execute_plan, running_restores
 from drkit.restore.engine.report_output import report_path, save_report
@@ -35,9 +38,10 @@ from drkit.restore.servers.infrastructure import resources_for_plan
 from drkit.restore.servers.server_access import TargetMachines, planned_nodes
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
 from drkit.restore.vault_fallback import VaultFallback
+from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from drkit.common.config.model import Config
@@ -57,10 +61,15 @@ class RestoreCommand:
     def __init__(self, setup: CommandSetup, to: str, *, as_json: bool, confirm: str) -> None:
         self._setup, self._to, self._as_json = setup, to, as_json
         self._confirm = confirm
+        self._vaults = ConfiguredVaults({**setup.vaults, RECOVERED: RECOVERED_FILES})
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
         planning = self.create_planner(request)
+        with self._recovered(request, planning):
+            self._extract(request, planning, into)
+
+    def _extract(self, request: RestoreRequest, planning: RestorePlanner, into: Path) -> None:
         selected = select_sources(request, planning.catalog, request.only, expected_sources_if_any(self._setup.config))
         require_configured_vaults(selected.chosen, self._setup.vaults)
         sources = planning.usable_copies(selected.chosen)
@@ -73,7 +82,7 @@ class RestoreCommand:
 
             for warning in (*selected.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected.chosen)):
                 warn(warning)
-            paths = extract_sources(into, sources, self._setup.vaults, progress, warn)
+            paths = extract_sources(into, sources, self._vaults, progress, warn)
         if self._as_json:
             show_json({"files": [str(path) for path in paths], "warnings": warnings})
         else:
@@ -113,7 +122,8 @@ class RestoreCommand:
             plan = self._interrupted_run(request)[1]
         else:
             plan, selected = self._create_plan(request, planning)
-            plan = replace(plan, warnings=_advance_warnings(plan, planning, selected))
+            notes = self._point_in_time(request, reporter()).describe(planning.catalog)
+            plan = replace(plan, warnings=(*_advance_warnings(plan, planning, selected), *notes))
         forecast = restore_report.estimate_plan(plan.steps, restore_report.load_recent_samples(), CONCURRENCY_GROUPS)
         missing = self._missing_settings(plan, planning)
         if self._as_json:
@@ -140,6 +150,34 @@ class RestoreCommand:
         self._check_options(request)
         run, interrupted = self._interrupted_run(request) if resume else (None, None)
         planning = self.create_planner(request)
+        if self._setup.config.continuous and not resume:
+            # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
+            with suppress(NoSuchPoint):
+                self._confirmed_plan(request, planning, None)
+        physical = not (request.only or request.expires or self._target().databases_only)
+        with self._recovered(request, planning, resume=resume, physical=physical):
+            self._run(*self._confirmed_plan(request, planning, interrupted), planning, run)
+
+    def _point_in_time(self, request: RestoreRequest, progress: Reporter) -> PointInTimeRecovery:
+        return PointInTimeRecovery(WalArchive(self._setup.config, self._setup.vaults, progress), request)
+
+    @contextmanager
+    def _recovered(
+        self, request: RestoreRequest, planning: RestorePlanner, *, resume: bool = False, physical: bool = False
+    ) -> Iterator[None]:
+        """Add the databases that were recovered from their WAL to the planner's catalog."""
+        progress = reporter()
+        with closing(self._point_in_time(request, progress)) as recovery:
+            with progress:
+                points = recovery.earlier_points() if resume else recovery.recover(planning.catalog, physical=physical)
+            planning.catalog = replace(planning.catalog, points=(*points, *planning.catalog.points))
+            planning.fallbacks += recovery.warnings
+            planning.now = SystemClock().now()
+            yield
+
+    def _confirmed_plan(
+        self, request: RestoreRequest, planning: RestorePlanner, interrupted: RestorePlan | None
+    ) -> tuple[RestorePlan, list[SelectedSource]]:
         if interrupted is not None:
             plan, selected = interrupted, planning.resolve_sources(interrupted)
         else:
@@ -149,6 +187,12 @@ class RestoreCommand:
                 _require_volume_backups(plan)
         if any(step.action == FENCE for step in plan.steps):
             confirm_takeover(self._setup.config, request, given=self._confirm)
+            self._confirm = self._setup.config.cluster.name
+        return plan, selected
+
+    def _run(
+        self, plan: RestorePlan, selected: list[SelectedSource], planning: RestorePlanner, run: Journal | None
+    ) -> None:
         with reporter() as progress:
             for warning in _advance_warnings(plan, planning, selected):
                 progress.warn(warning)
@@ -242,7 +286,7 @@ class RestoreCommand:
         )
 
     def _create_restore(self, plan: RestorePlan, sources: SourceCopies, progress: Reporter) -> RestoreWork:
-        config, vaults = self._setup.config, self._setup.vaults
+        config, vaults = self._setup.config, self._vaults
         target = self._target()
         dsns = {database.name: read_dsn(database, f"clusters.{self._to}.databases") for database in target.databases}
         if plan.mode == "databases":

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from contextlib import nullcontext
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +18,9 @@ from drkit.cli.common import (
     handle_errors,
     is_verbose,
     print_table,
+    print_table,
+    reporter,
+    set_up,
     show_json,
 )
 from drkit.common.text_format import printable
@@ -38,6 +43,7 @@ def add_to(app: typer.Typer) -> None:
     group.callback()(schedule)
     group.command("run", epilog=exit_codes_help(11))(run)
     group.command("once", epilog=exit_codes_help(3, 10, 11, 12, 13, 16, 20, 21, 22))(once)
+    group.command("archive", epilog=exit_codes_help(3, 12))(archive)
     group.command("show", epilog=exit_codes_help())(show)
     group.command("unit", epilog=exit_codes_help())(unit)
     app.add_typer(group, name="schedule")
@@ -156,6 +162,7 @@ def run(
     from drkit.common import process
     from drkit.common.progress import LOG_FORMAT_VARIABLE, LogLevel
     from drkit.schedule.daemon import Daemon
+    from drkit.schedule.wal_service import keep_archiving
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
@@ -165,7 +172,8 @@ def run(
             log, daemon = current.shared.log, Daemon(current.jobs, current.shared)
             for name in current.unscheduled_vaults:
                 log.emit(LogLevel.WARNING, _UNSCHEDULED_WARNING.format(name))
-            with daemon.running():
+            archiving = keep_archiving(current.wal_config, log) if current.wal_config else nullcontext()
+            with daemon.running(), archiving:
                 log.emit(
                     LogLevel.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}"
                 )
@@ -176,6 +184,37 @@ def run(
         current.shared.log.emit(LogLevel.INFO, "stopped")
 
 
+@handle_errors
+def archive(
+    check: Annotated[
+        bool, typer.Option("--check", help="Only show the lag. Exit with 3 if it is above 5 minutes or WAL is missing.")
+    ] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Archive the WAL of databases until stopped.
+
+    For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
+    """
+    from drkit.backup.continuous.base_backup import archive_forever
+    from drkit.common.errors import ConfigurationError, SourceFailed
+    from drkit.points.wal_archive import WalArchive
+
+    setup = set_up(config_file)
+    if not setup.config.continuous:
+        raise ConfigurationError(f"{setup.file}: no database is archived", "add continuous: true under databases")
+    if not check:
+        with reporter() as progress:
+            archive_forever(WalArchive(setup.config, setup.vaults, progress))
+    statuses = setup.continuous_status()
+    if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
+        raise SourceFailed("\n".join(problems), "drkit check")
+    if as_json:
+        show_json({"continuous": [asdict(status) for status in statuses]})
+    else:
+        print_table(["SOURCE", "LAG"], [[printable(status.source), f"{status.lag_seconds} s"] for status in statuses])
+
+
 @dataclass(frozen=True)
 class _LoadedSchedule:
     """The scheduler's jobs, and the configuration text that they came from."""
@@ -184,6 +223,8 @@ class _LoadedSchedule:
     jobs: tuple[ScheduledJob, ...]
     shared: SchedulerContext
     unscheduled_vaults: tuple[str, ...]
+    wal_config: Path | None = None
+    """The configuration file, if it has databases with ``continuous: true``."""
 
 
 def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
@@ -192,7 +233,7 @@ def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
     file = find_config(config_file).resolve()
     text = read_config_text(file)
     config, scheduled = _load_jobs(file)
-    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), config.unscheduled_vaults)
+    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), config.unscheduled_vaults, file if config.continuous else None)
 
 
 def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, daemon: Daemon) -> _LoadedSchedule:

@@ -96,6 +96,8 @@ def verify(
             for warning in selected.warnings:
                 progress.warn(warning)
             verification.verify_by_restore(selected, _connect(api))
+        if setup.config.continuous and not (point or from_vault):
+            verification.verify_wal(deep=deep)
         covered = {} if point else verification.read_due(catalog)
     now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record

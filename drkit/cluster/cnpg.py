@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
 
@@ -33,6 +34,8 @@ _SERVER_LOST = re.compile(
     r"|in a read-only transaction"  # the server was demoted, or its role is undecided
     r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
 )
+_QUANTITY = re.compile(r"(\d{1,18}(?:\.\d{0,9})?)(|[kMGTPE]|[KMGTPE]i)")
+_UNITS = "KMGTPE"
 
 Role = Literal["primary", "replica"]
 
@@ -192,3 +195,14 @@ def synchronous_mode(cluster: Object) -> str:
         return fields.text(cluster, "spec", "postgresql", "synchronous", "dataDurability") or "required"
     legacy = any(fields.integer(cluster, "spec", key) for key in ("minSyncReplicas", "maxSyncReplicas"))
     return "preferred" if legacy else ""
+
+
+def volume_bytes(cluster: Object, section: str = "storage") -> int | None:
+    """Return the requested size of a Cluster's ``storage`` or ``walStorage``, or None if it is unknown."""
+    storage = fields.mapping(cluster, "spec", section)
+    requested = storage.get("size") or fields.at(storage, "pvcTemplate", "resources", "requests", "storage")
+    quantity = _QUANTITY.fullmatch(str(requested or ""))
+    if quantity is None:
+        return None
+    power = _UNITS.find(quantity[2][:1].upper()) + 1 if quantity[2] else 0
+    return int(Decimal(quantity[1]) * (1024 if quantity[2].endswith("i") else 1000) ** power)

@@ -49,6 +49,14 @@ def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -
     return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch))
 
 
+def install_postgresql(directory: Path) -> Path:
+    """Install the PostgreSQL version of the lab's images, which cannot be moved later, and return its ``bin``."""
+    if not (directory / "complete").exists():
+        _download_conda("PostgreSQL", ["postgresql 17.*"], directory)
+        (directory / "complete").touch()
+    return directory / "prefix/bin"
+
+
 def ensure_etcd() -> Path:
     """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
 

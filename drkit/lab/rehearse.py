@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, RestoreFailed
-from drkit.lab import containers, dnsmasq, lifecycle
+from drkit.lab import containers, dnsmasq, lifecycle, lost_database
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.local_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.topology import ContainerRole
@@ -45,12 +45,15 @@ _RETRY_SECONDS = 0.5
 _HTTP_PORT = 80
 
 
-def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter, *, keep: bool) -> dict[str, Any]:
+def rehearse(
+    engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter, *, keep: bool, under_load: bool = False
+) -> dict[str, Any]:
     """Run a rehearsal and return its JSON report.
 
     Args:
         mode: the restore mode, ``etcd`` or ``manifests``.
         keep: whether to keep the lab afterwards. It is always kept after a failure.
+        under_load: run the drill of ``drkit.lab.lost_database``, whose result is under ``writes``.
 
     Raises:
         DrkitError: a command failed, documents are missing, or a site is unhealthy.
@@ -62,14 +65,18 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
     archive = pod_images.save_archive(sorted(prepare_images(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
+    if under_load:
+        lost_database.enable_archiving(files.config)
     with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
         commands = _Commands(files, api)
         backup = commands.run("backup", "--json")
+        writes = lost_database.load_until_disaster(files.config, sites[0].try_write) if under_load else []
         with reporter.task("destroying every node"):
             _destroy_nodes(engine, lab, api)
         report = commands.run("restore", "--to", TARGET, "--mode", mode, "--json")
         with reporter.task("comparing documents"):
             comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
+            recovered = {write.key for write in writes if sites[0].has(write.key)}
     document = {
         "lab": spec.name,
         "mode": mode,
@@ -88,6 +95,9 @@ def rehearse(engine: DockerClient, spec: LabSpec, mode: str, reporter: Reporter,
             f"the restored application failed verification: {json.dumps(comparisons)}",
             f"the lab was kept for inspection; restore report: {report['report']}",
         )
+    if under_load:
+        document["writes"] = lost_database.account_for_writes(writes, recovered)
+        keep = keep or not document["writes"]["kept"]
     if not keep:
         lifecycle.down(engine, spec.name, reporter)
     return document
@@ -159,6 +169,20 @@ class _SiteClient:
             if status != http.client.CREATED:
                 raise DrkitError(f"{self.host} rejected a document: {status} {body}")
         return documents
+
+    def try_write(self, key: str) -> bool:
+        """Write a document, and return whether the site acknowledged it."""
+        return bool(self._request("POST", "/documents", key, {"Key": key})[0] == http.client.CREATED)
+
+    def has(self, key: str) -> bool:
+        """Return whether the site has a document from ``try_write``. An error is no answer."""
+        deadline = time.monotonic() + _SETTLE_SECONDS
+        while time.monotonic() < deadline:
+            status, body = self._request("GET", f"/documents/{key}")
+            if status == http.client.OK or "document not found" in body:
+                return bool(body.strip() == key)
+            process.pause(_RETRY_SECONDS)
+        raise DrkitError(f"{self.host} does not answer")
 
     def compare(self, documents: Mapping[str, str]) -> dict[str, Any]:
         """Check the site's health and documents, retrying while pods start after the restore."""

@@ -107,6 +107,8 @@ FAMILIES: dict[str, MetricFamily] = {
             "Unix time at which the source was last verified by a restore; 0 if never.",
             _SOURCE_LABELS,
         ),
+        MetricFamily("drkit_wal_lag_seconds", "Age of the newest recoverable state at collection.", ("source",)),
+        MetricFamily("drkit_wal_healthy", "Whether the archived WAL is current and intact (1 or 0).", ("source",)),
         MetricFamily("drkit_uncovered_volumes", "Number of volumes that are not backed up."),
         MetricFamily("drkit_restore_timestamp_seconds", "Unix start time of the last restore.", ("target",)),
         MetricFamily(
@@ -173,6 +175,7 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
             "drkit_findings", sum(finding.weight == weight for finding in assessment.findings), (weight,)
         )
     yield from _point_samples(assessment)
+    yield from _wal_samples(assessment)
     for vault in facts.vaults:
         yield MetricSample("drkit_vault_up", vault.answers or vault.busy, (vault.name,))
         if vault.answers:
@@ -200,6 +203,14 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
     }
     for kind, items in collections.items():
         yield MetricSample("drkit_left_out", max(len(items) - CARDINALITY_LIMITS[kind], 0), (kind,))
+
+
+def _wal_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
+    for status in assessment.facts.continuous:
+        labels = (_sanitize_label(status.source),)
+        yield MetricSample("drkit_wal_healthy", not status.problem, labels)
+        if status.lag_seconds is not None:
+            yield MetricSample("drkit_wal_lag_seconds", status.lag_seconds, labels)
 
 
 def _point_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:

@@ -42,6 +42,8 @@ class Point:
     """The losses that its summary reports and the user has not accepted."""
     excluded: frozenset[tuple[str, str]] = frozenset()
     """Source and vault of the copies that ``--from-vault`` rules out."""
+    recovered: Descriptor | None = None
+    """The descriptor of a point that a restore has just recovered from the WAL. No vault has it."""
 
     @property
     def id(self) -> str:

@@ -110,6 +110,8 @@ def is_removed(name: str, kind: str, points: Sequence[Point], expected: Expected
     # An unreachable server is recorded as one failed database source, which also stands for its roles.
     discovery_kinds = {kind, "manifests"} | ({"database"} if kind in DISCOVERED_KINDS else set())
     for point in points:
+        if point.recovered and not server:
+            continue  # it covers one configured server and says nothing about others
         sources = point.summary.sources
         # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
         sought_volumes = kind == "volumes" and any(source.kind == "topology" for source in sources)

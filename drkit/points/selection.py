@@ -176,7 +176,7 @@ def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collecti
     """Raise ``ConfigurationError`` if a selected archive is in a vault that is no longer configured."""
     absent: dict[str, list[str]] = {}
     for choice in chosen:
-        if choice.source.vault not in vaults:
+        if choice.source.vault not in vaults and not choice.point.recovered:
             absent.setdefault(choice.source.vault, []).append(f"{choice.source.name} of {choice.point.id}")
     if absent:
         vault, names = next(iter(absent.items()))

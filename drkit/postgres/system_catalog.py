@@ -78,6 +78,8 @@ select * from (
 Properties = dict[str, Any]
 """Keys: owner, provider, collate, ctype, locale, connection_limit, comment, privileges, settings."""
 
+FINAL_SETTING = "default_transaction_read_only=tRUe"
+"""Set by ``drkit backup --final``. The spelling distinguishes it from a setting of the user, which is restored."""
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
 _LIST_SETTINGS = frozenset(
     {
@@ -266,7 +268,7 @@ def read_properties(session: SqlSession) -> Properties:
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
         "privileges": None if catalog["datacl"] is None else [list(grant) for grant in privileges],
-        "settings": [[role, sorted(values)] for role, values in settings],
+        "settings": [[role, kept] for role, values in settings if (kept := sorted({*values} - {FINAL_SETTING}))],
     }
 
 

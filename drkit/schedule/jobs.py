@@ -16,8 +16,20 @@ from typing import TYPE_CHECKING
 
 from cronsim import CronSim
 
+from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
-from drkit.monitor.notify.job_events import BACKUP, CHECK, DRILLS, HARDEN, PRUNE, REAP, REHEARSAL, VERIFY, VERIFY_DEEP
+from drkit.monitor.notify.job_events import (
+    BACKUP,
+    CHECK,
+    DRILLS,
+    HARDEN,
+    PRUNE,
+    REAP,
+    REHEARSAL,
+    VERIFY,
+    VERIFY_DEEP,
+    WAL_LAG,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -140,6 +152,11 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
+    if config.continuous:
+        # As a job, a growing lag is notified, and the metrics stay current.
+        arguments = ("schedule", "archive", "--check", *_common_options(file))
+        times = CronSchedule("*/10 * * * *", schedule.time_zone)
+        yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))
     if schedule.check is not None and any(target.provider == "hetzner" for target in config.clusters.values()):
         times, limit = CronSchedule(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
         yield ScheduledJob(

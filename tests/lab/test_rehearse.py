@@ -41,3 +41,14 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     assert "<html" in Path(report["report"]).read_text()[:500]
     assert containers.container_states(docker_engine, name) == {}
     record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])
+
+
+def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
+    name = f"{lab_user.prefix}-minute"
+    try:
+        report = lab_user.run("rehearse", "database-lost-to-the-minute", "--json", name=name).json()
+    finally:
+        lab_user.run("down", name=name)
+    assert report["writes"]["kept"]
+    assert report["writes"]["recovered"] > 0
+    assert "instead of being cloned" not in str(report["warnings"])

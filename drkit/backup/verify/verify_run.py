@@ -24,6 +24,7 @@ from drkit.points import archive_names, catalog, signing
 from drkit.points.archive_reader import discard, stream_archive
 from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode_descriptor, encode_verification
 from drkit.points.missing_archives import find_missing_archives, read_all_recorded_archives
+from drkit.points.wal_archive import WalArchive
 from drkit.postgres import programs
 from drkit.postgres.scratch import start
 from drkit.vault.vault import unconfigured_vault_error
@@ -222,6 +223,16 @@ class VerifyRun:
             self._record(point, CHECKSUMS, intact, point.vaults)
             for vault in self._checked:
                 self._log_if_intact(point, vault)
+
+    def verify_wal(self, *, deep: bool) -> None:
+        """Verify the WAL and base backups. With ``deep``, recover each server to a random time."""
+        from drkit.backup.continuous.maintenance import verify_archive  # noqa: PLC0415 - slow import
+
+        try:
+            archive = WalArchive(self._config, self._vaults, self._reporter)
+            verify_archive(archive, self.findings, self._clock.now(), deep=deep)
+        except DrkitError as error:
+            self.access_errors.append(error)
 
     def read_due(self, catalogue: Catalog) -> dict[str, results.ReadCoverage]:
         """Read the archives that are due, and return the coverage of each reachable vault."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from drkit.cli.checks import hetzner_checks, service_checks, vault_checks
+from drkit.cli.checks import hetzner_checks, service_checks, vault_checks, wal_checks
 from drkit.cli.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.cli.checks.runner import CheckResult, CheckRunner, CheckSpec
 from drkit.cli.checks.service_checks import health_checks
@@ -38,6 +38,7 @@ def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult
     running_other = check_runner.start(
         [
             *service_checks.database_checks(config),
+            *wal_checks.replication_checks(config),
             *vault_checks.storage_checks(config, connections),
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),

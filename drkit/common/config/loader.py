@@ -95,7 +95,9 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
     config = _resolve_paths(parsed, resolve)
     # Per-pod repositories exist only if the file has a cronjobs section.
-    return config.with_shares(repositories(config)) if "cronjobs" in parsed.model_fields_set else config
+    return (
+        config.with_shares(repositories(config)) if "cronjobs" in parsed.model_fields_set else config
+    ).with_wal_vault()
 
 
 def read_config_text(path: Path) -> str:

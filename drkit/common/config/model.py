@@ -13,6 +13,7 @@ from drkit.common.config.sections import (
     CLUSTER,
     DATABASES,
     LOCAL_WATCHDOG,
+    WAL,
     ClusterConfig,
     Database,
     DrillsConfig,
@@ -70,13 +71,29 @@ class Config(Model):
 
     @property
     def shares(self) -> Mapping[str, str]:
-        """The per-pod vaults derived from ``cronjobs``, each mapped to its configured parent vault."""
+        """The derived vaults (per pod, and the default for WAL), each mapped to its configured parent vault."""
         return self._shares
 
     @property
     def retention(self) -> Mapping[str, RetentionPolicy]:
         """The retention policy of each vault."""
         return {name: vault.keep for name, vault in self.vaults.items()}
+
+    @property
+    def continuous(self) -> list[Database]:
+        """The entries of ``databases`` whose WAL is archived."""
+        return [entry for entry in self.databases if entry.continuous]
+
+    def with_wal_vault(self) -> Self:
+        """Add the vault ``wal`` if it is needed and not configured: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
+        parent = self.continuous[0].vaults[0] if self.continuous else ""
+        if WAL in self.vaults or parent not in self.vaults:
+            return self
+        url = f"{self.vaults[parent].url.rstrip('/').removesuffix('-db')}-{WAL}"
+        vault = self.vaults[parent].model_copy(update={"url": url, "schedule": None, "key_file": None})
+        copy = self.model_copy(update={"vaults": {**self.vaults, WAL: vault}})
+        copy._shares = {**self._shares, WAL: parent}  # noqa: SLF001 - a new instance of this class
+        return copy
 
     def with_shares(self, parents: Mapping[str, str]) -> Self:
         """Return a copy with per-pod repositories added as vaults that use their parents' credentials.
@@ -141,10 +158,14 @@ class Config(Model):
         if self.sealing == "together":
             return self  # the other pods' configurations assign the sources
         referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
+        if self.continuous and WAL in referenced:
+            raise ValueError(f"expected no source that goes to vault {WAL}: it holds the WAL of continuous archiving")
+        if any(entry.vaults[0] not in self.vaults for entry in self.continuous):
+            raise ValueError("expected a vault for the dumps of each database with continuous: true")
         if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
             raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
         for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
-            if name not in referenced:
+            if name not in referenced and not (name == WAL and self.continuous):
                 raise ValueError(
                     f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
                 )

@@ -12,6 +12,8 @@ from drkit.common.config.time_formats import Cron, DayHours, Seconds
 
 CLUSTER, DATABASES = GROUPS = ("cluster", "databases")
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
+WAL = "wal"
+"""The vault of continuous archiving."""
 
 
 class Model(BaseModel):
@@ -159,6 +161,8 @@ class CnpgDatabase(Model):
     cnpg: str = Field(pattern=r"^[^/]+/[^/]+$")
     databases: list[str] | None = None
     read_from: Literal["primary", "replica"] = "primary"
+    continuous: bool = False
+    """Also archive the WAL, for recovery to any second."""
     vaults: VaultNames = [DATABASES]
 
 
@@ -167,6 +171,8 @@ class DsnDatabase(Model):
 
     name: str = Field(min_length=1, max_length=200)
     dsn: Secret
+    continuous: bool = False
+    """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from drkit.points.shrinkage import ShrinkageNotice
 
 
-BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KINDS = (
+BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
     "backup",
     "verify",
     "verify-deep",
@@ -24,6 +24,7 @@ BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL = KIN
     "check",
     "drills",
     "rehearsal",
+    "wal-lag",
 )
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.cluster.volume_claims import format_volume
 from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.sections import WAL
 from drkit.common.text_format import format_age
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST
 from drkit.points import archive_names, shrinkage
@@ -106,6 +107,7 @@ class StatusAssessment:
                 for drill in facts.drills
             ],
             "restores": [asdict(restore) for restore in facts.restores],
+            **({"continuous": [asdict(status) for status in facts.continuous]} if facts.continuous else {}),
             "jobs": [asdict(job) for job in facts.jobs],
             "escrow": None if facts.escrow is None else asdict(facts.escrow),
         }
@@ -134,6 +136,11 @@ def assess_status(facts: StatusFacts) -> StatusAssessment:
     findings += _check_unread_archives(facts)
     findings += _check_storage_boxes(facts)
     findings += _check_setup(facts)
+    findings += [
+        StatusFinding(f"wal/{status.source}", AT_RISK, f"{status.source}: {status.problem}", "drkit check")
+        for status in facts.continuous
+        if status.problem and not any(vault.name == WAL and vault.busy for vault in facts.vaults)
+    ]
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
     findings.sort(key=lambda finding: order.index(finding.weight))
     verdict = findings[0].weight if findings and findings[0].weight != NOTE else SAFE
@@ -164,7 +171,8 @@ def _check_vaults(facts: StatusFacts) -> Iterator[StatusFinding]:
     if not facts.points and not busy:
         yield StatusFinding("points", WOULD_BE_LOST, "there is no recovery point", "drkit backup")
     for vault in facts.vaults:
-        if facts.points and vault.answers and not (vault.points or vault.in_parts):
+        holds_wal = vault.name == WAL and facts.continuous
+        if facts.points and vault.answers and not (vault.points or vault.in_parts or holds_wal):
             text = f"the vault {vault.name} has no backups"
             # If the job succeeds and stores nothing, there is nothing to lose.
             job_succeeds = any(

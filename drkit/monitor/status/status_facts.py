@@ -14,6 +14,7 @@ from drkit.backup.verify import results
 from drkit.cluster.kube import fields
 from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.sections import WAL
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.drill import history
 from drkit.drill.report import report_files
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from drkit.backup.continuous.maintenance import ContinuousStatus
     from drkit.backup.verify.results import ReadCoverage
     from drkit.common.config.model import Config
     from drkit.drill.verdict import Verdict
@@ -192,6 +194,7 @@ class StatusFacts:
     scheduler: SchedulerFacts | None = None
     onsite_vaults: Mapping[str, str] = field(default_factory=dict)
     unused_vaults: frozenset[str] = frozenset()
+    continuous: tuple[ContinuousStatus, ...] = ()
 
 
 def gather_facts(
@@ -286,7 +289,7 @@ def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: C
         sum(name in point.vaults for point in catalog.points),
         len(catalog.unsealed.get(name, ())),
         isinstance(failed, VaultLocked),
-        name in config.shares.values(),
+        any(parent == name and share != WAL for share, parent in config.shares.items()),
         results.measure_coverage(reads, now, configured.read_every) if configured and failed is None else None,
     )
 

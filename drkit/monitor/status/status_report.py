@@ -100,6 +100,9 @@ def summarize_activity(assessment: StatusAssessment) -> list[tuple[str, str]]:
             ),
         ),
     ]
+    for status in facts.continuous:
+        lag = "unknown" if status.lag_seconds is None else f"{status.lag_seconds} s"
+        entries.append((f"WAL lag of {status.source}", lag))
     if facts.escrow is not None:
         exported = "none" if facts.escrow.made is None else format_ago(assessment, facts.escrow.made)
         entries.append(("escrow bundle", exported + (", older than the keys" if facts.escrow.newer else "")))

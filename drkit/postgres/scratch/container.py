@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from drkit.common.progress import Reporter
+    from drkit.postgres.scratch.seed import ScratchSeed
 
 
 LABEL = "dev.drkit.scratch"
@@ -92,7 +93,9 @@ def docker_cli(environment: Mapping[str, str]) -> DockerCli:
 
 
 @contextmanager
-def start_container_server(major: int, image: str, parent: Path | None, reporter: Reporter) -> Iterator[ScratchServer]:
+def start_container_server(
+    major: int, image: str, parent: Path | None, reporter: Reporter, seed: ScratchSeed | None = None
+) -> Iterator[ScratchServer]:
     """Start a scratch server in a container. Leaving the block deletes the container and its data.
 
     Args:
@@ -115,9 +118,10 @@ def start_container_server(major: int, image: str, parent: Path | None, reporter
         dumps.mkdir()
         dumps.chmod(0o755)
         log = root / "log"
+        recovery = seed.prepare(dumps / "seed", directory, copy_to=_DATA) if seed else ""
         with log.open("wb") as output:
             running = process.spawn(
-                [*docker.command, *run_arguments(root.name, image, directory, dumps)],
+                [*docker.command, *run_arguments(root.name, image, directory, dumps, recovery)],
                 env=process.clean_environment(),
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -127,6 +131,9 @@ def start_container_server(major: int, image: str, parent: Path | None, reporter
             scratch = ScratchServer(
                 major, directory, dumps, lambda program: _client_command(docker, root.name, program)
             )
+            if seed is not None:
+                yield seed.wait(scratch, dumps, running, log)
+                return
             _require_server(scratch, image, running, log)
             reporter.note(f"the scratch PostgreSQL {major} runs in a container of {image}")
             yield scratch.move_socket(dumps)
@@ -141,10 +148,11 @@ def _workspace_parent(parent: Path | None) -> Path:
     return Path(tempfile.gettempdir()).absolute()
 
 
-def run_arguments(name: str, image: str, directory: Path, dumps: Path) -> list[str]:
+def run_arguments(name: str, image: str, directory: Path, dumps: Path, recovery: str = "") -> list[str]:
     """Return the arguments for a container without network, privileges or logs.
 
     ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
+    ``recovery`` is a script that starts the server on a base backup.
     """
     path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
     options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", f"{LABEL}={_owner_id()}"]
@@ -153,8 +161,8 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path) -> list[s
     options += ["--mount", f'type=bind,"source={path}","target={path}"']
     options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
     script = _SCRIPT.format(
-        initdb=shlex.join(initdb_command("initdb", _DATA)),
-        postgres=shlex.join(postgres_command("postgres", _DATA, directory)),
+        initdb="" if recovery else shlex.join(initdb_command("initdb", _DATA)),
+        postgres=shlex.join(["sh", "-c", recovery] if recovery else postgres_command("postgres", _DATA, directory)),
     )
     return [*options, image, "-c", script]
 

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
 
 
 _USER = "drkit"
-_SOCKET = ".s.PGSQL.5432"
+SOCKET = ".s.PGSQL.5432"
+_RECOVERED_OPTIONS = "-c role=none -c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0"
 _SETTINGS = {
     "listen_addresses": "",
     # The data is disposable, so durability is off.
@@ -43,18 +44,22 @@ class ScratchServer:
     """The directory for unpacked dumps. Clients can read it, and the server cannot write to it."""
     client: Callable[[str], Sequence[str]]
     """Returns the command for a client such as ``pg_restore``, or raises ``PreflightFailed``."""
+    user: str = ""
+    """The superuser of a recovered server, whose databases and roles may have any settings."""
 
     def dsn(self, database: str) -> Dsn:
         parameters = {"host": str(self.directory), "user": _USER, "dbname": database, "port": "5432"}
+        if self.user:
+            parameters |= {"user": self.user, "options": _RECOVERED_OPTIONS}
         # Otherwise libpq would answer a subverted server's request with PGPASSWORD or a password from ~/.pgpass.
-        return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=True)
+        return Dsn({**parameters, "require_auth": "none"}, None, trust_settings=not self.user)
 
     def move_socket(self, directory: Path) -> ScratchServer:
         """Move the socket to a directory that the server cannot write to, before the server runs untrusted code.
 
         That code could replace the socket with a symbolic link and lead drkit to another server.
         """
-        (self.directory / _SOCKET).rename(directory / _SOCKET)
+        (self.directory / SOCKET).rename(directory / SOCKET)
         return replace(self, directory=directory)
 
 

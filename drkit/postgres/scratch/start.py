@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import shlex
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from drkit.common.config.sections import PostgresqlConfig
     from drkit.common.progress import Reporter
     from drkit.postgres.sandbox.command import Sandbox
+    from drkit.postgres.scratch.seed import ScratchSeed
 
 
 _DICTIONARIES = Path("/var/cache/postgresql")
@@ -37,7 +39,12 @@ _SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace
 
 @contextmanager
 def start_local_server(
-    major: int, bin_dir: Path, bin_dirs: tuple[Path, ...], parent: Path | None, sandbox: Sandbox
+    major: int,
+    bin_dir: Path,
+    bin_dirs: tuple[Path, ...],
+    parent: Path | None,
+    sandbox: Sandbox,
+    seed: ScratchSeed | None = None,
 ) -> Iterator[ScratchServer]:
     """Start a sandboxed server from ``bin_dir``. Leaving the block deletes the server and its data.
 
@@ -51,24 +58,41 @@ def start_local_server(
     bin_dir = bin_dir.resolve()
     with workspace(_find_accessible_directory(parent, sandbox.user).resolve()) as root:
         directory, sockets, dumps = _make_directories(root, sandbox.user)
-        data, log = directory / "data", root / "log"
-        _run_initdb(bin_dir, data, sandbox.user)
+        log = root / "log"
 
         def client(program: str) -> list[str]:
             path = Path(programs.find_client(program, major, (bin_dir, *bin_dirs))).resolve()
             return [*sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets), str(path)]
 
         argv = sandbox.prefix(read=[*_installation_dirs(bin_dir), _DICTIONARIES], write=[directory])
-        argv += postgres_command(str(bin_dir / "postgres"), str(data), directory)
+        argv += _prepare_data(bin_dir, directory, sandbox.user, seed)
         log.touch(mode=0o600)
         with log.open("wb") as output:
             running = process.spawn(argv, stdout=output, stderr=output)
         try:
             scratch = ScratchServer(major, directory, dumps, client)
+            if seed is not None:
+                yield seed.wait(scratch, sockets, running, log)
+                return
             wait_until_ready(scratch.dsn("postgres"), running, log)
             yield scratch.move_socket(sockets)
         finally:
             process.stop(running, grace_period=START_SECONDS)
+
+
+def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | None) -> list[str]:
+    """Create the server's files and return the command that starts it."""
+    data = directory / "data"
+    if seed is None:
+        _run_initdb(bin_dir, data, user)
+        return postgres_command(str(bin_dir / "postgres"), str(data), directory)
+    os.chown(directory, os.geteuid(), -1)  # no other process may change paths while drkit writes
+    script = seed.prepare(data, directory)
+    if user is not None:
+        uid = pwd.getpwnam(user).pw_uid
+        for path in (*directory.rglob("*"), directory):
+            os.chown(path, uid, -1)
+    return ["/bin/sh", "-c", f"PATH={shlex.quote(str(bin_dir))}:$PATH\n{script}"]
 
 
 def _make_directories(root: Path, user: str | None) -> tuple[Path, Path, Path]:
@@ -112,13 +136,14 @@ def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
 
 
 def start_scratch_server(
-    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | None = None
 ) -> AbstractContextManager[ScratchServer]:
     """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
 
     Args:
         major: the exact major version, since a restore into another version would not verify this one.
         parent: the staging directory, if configured.
+        seed: a base backup to recover. Without it, the server is empty.
 
     Raises:
         PreflightFailed: neither sandboxed programs nor a container are available for this version.
@@ -127,11 +152,11 @@ def start_scratch_server(
     bin_dir = programs.find_server_bin_dir(major, bin_dirs)
     if bin_dir is not None:
         try:
-            return start_local_server(major, bin_dir, bin_dirs, parent, command.find_sandbox())
+            return start_local_server(major, bin_dir, bin_dirs, parent, command.find_sandbox(), seed)
         except PreflightFailed as error:
             if not container.engine_version():
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
                 ) from error
     image = config.scratch_image.replace("{major}", str(major))
-    return container.start_container_server(major, image, parent, reporter)
+    return container.start_container_server(major, image, parent, reporter, seed)

@@ -11,9 +11,9 @@ import base64
 import binascii
 import re
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.manifests.restorable import strip_generated_fields
 
 if TYPE_CHECKING:
@@ -40,8 +40,6 @@ _PRESERVED_INITDB_KEYS: Final = frozenset(
 _BOOTSTRAP_METHODS: Final = ("initdb", "recovery", "pg_basebackup")
 _RESTORE_SUFFIX: Final = re.compile(r"-drkit-[0-9a-z-]+$")
 _MAJOR_IN_TAG: Final = re.compile(r":(\d{1,3})(?:[.-][^/]*)?$")
-_QUANTITY: Final = re.compile(r"(\d{1,18}(?:\.\d{0,9})?)(|[kMGTPE]|[KMGTPE]i)")
-_UNITS: Final = "KMGTPE"
 
 
 @dataclass(frozen=True)
@@ -187,18 +185,6 @@ def postgres_major(cluster: Object) -> int | None:
         return from_catalog
     tag = _MAJOR_IN_TAG.search(str(spec.get("imageName") or "").partition("@")[0])
     return int(tag[1]) if tag else None
-
-
-def volume_bytes(cluster: Object) -> int | None:
-    """Return the requested size of a Cluster's data volume, or None if it is unknown."""
-    storage = _as_dict(_as_dict(cluster.get("spec")).get("storage"))
-    template = _as_dict(_as_dict(storage.get("pvcTemplate")).get("resources"))
-    requested = storage.get("size") or _as_dict(template.get("requests")).get("storage")
-    quantity = _QUANTITY.fullmatch(str(requested or ""))
-    if quantity is None:
-        return None
-    power = _UNITS.find(quantity[2][:1].upper()) + 1 if quantity[2] else 0
-    return int(Decimal(quantity[1]) * (1024 if quantity[2].endswith("i") else 1000) ** power)
 
 
 def find_incompatibilities(cluster: Object, databases: Mapping[str, Mapping[str, Any]]) -> list[str]:

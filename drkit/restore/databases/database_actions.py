@@ -14,6 +14,7 @@ from drkit.points.archive_reader import read_globals
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.restore.context import parse_cluster_name
 from drkit.restore.databases import load_and_verify, target_database
+from drkit.restore.databases.cnpg_clone import unless_cloned
 from drkit.restore.databases.failover_retry import PrimaryDestination
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.staging_database import application_name
@@ -225,7 +226,11 @@ class PodDatabaseSteps:
             database_plan.LOAD: StepAction(self._load, CONCURRENCY_GROUPS[database_plan.LOAD]),
             **post_load_actions(self._target_database),
         }
-        return {f"{POD_PREFIX}{name}": action for name, action in by_name.items()}
+        always = (database_plan.ANALYZE, database_plan.VERIFY)
+        return {
+            f"{POD_PREFIX}{name}": action if name in always else unless_cloned(action)
+            for name, action in by_name.items()
+        }
 
     def _create_roles(self, call: StepCall) -> dict[str, Any]:
         source = self._context.sources[call.step.details.source]

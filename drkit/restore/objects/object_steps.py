@@ -21,7 +21,7 @@ from drkit.points import partial_manifests
 from drkit.points.archive_reader import open_checked
 from drkit.providers import naming
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
-from drkit.restore.databases import cnpg_recreate
+from drkit.restore.databases.cnpg_clone import create_or_clone
 from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_details import PendingDataDetails, PostgresDetails
@@ -278,7 +278,7 @@ class ObjectSteps:
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:
         api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details_as(PostgresDetails).cluster)
         if not self._fresh:
-            return {"primary": cnpg_recreate.create_cluster(api, postgres, call.restore).pod}
+            return create_or_clone(api, self._context, call, postgres)
         secrets = [
             secret
             for secret in self._backup.of_kinds(stale_objects.SECRETS)
@@ -288,13 +288,13 @@ class ObjectSteps:
         replacement = build_replacement(original, secrets, planned_databases(self._context, postgres), call.restore)
         for warning in replacement.warnings:
             call.warn(f"{postgres}: {warning}")
-        primary = cnpg_recreate.create_cluster(api, postgres, call.restore, replacement)
+        created = create_or_clone(api, self._context, call, postgres, replacement)
         for pooler in self._backup.of_kinds(stale_objects.POOLERS):
             spec, metadata = pooler.get("spec") or {}, pooler["metadata"]
             if ((spec.get("cluster") or {}).get("name"), metadata["namespace"]) == (postgres.name, postgres.namespace):
                 path = stale_objects.POOLERS.object_path(metadata["namespace"], metadata["name"])
                 api.apply(path, suspend(pooler), dry_run=False)
-        return {"primary": primary.pod}
+        return created
 
     def _dependents(self, *, cnpg_owned: bool) -> list[owners.Dependent]:
         return [

@@ -152,6 +152,8 @@ class RestorePlanner:
 
     def _descriptor(self, item: SelectedSource) -> Descriptor:
         point = item.point
+        if point.recovered:
+            return point.recovered
         if point.id not in self._descriptors:
             self._descriptors[point.id] = open_descriptor(point, self.vaults, self.verifier, self.fallbacks.append)
         return self._descriptors[point.id]

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.cnpg import PostgresCluster, volume_bytes
 from drkit.restore.databases import cnpg_recreate, cnpg_spec
 from drkit.restore.databases.cnpg_recreate import (
     ClusterDependents,
@@ -25,7 +25,6 @@ from drkit.restore.databases.cnpg_spec import (
     ReplacementCluster,
     build_replacement,
     find_incompatibilities,
-    volume_bytes,
 )
 
 Object = dict[str, Any]

@@ -100,6 +100,10 @@ def _settings(spec: ClusterSpec) -> Object:
         "owner": initdb.owner,
         "post_init": initdb.post_init,
         "post_init_application": initdb.post_init_application,
+        "source": {
+            **(spec.clone_from or {}).get("connectionParameters", {}),
+            **{option: f"{CERTIFICATES}/source-{option}" for option in _source_secrets(spec)},
+        },
     }
     return {
         "apiVersion": "v1",
@@ -260,10 +264,18 @@ def _volumes(spec: ClusterSpec, name: str) -> list[Object]:
     ]
 
 
+def _source_secrets(spec: ClusterSpec) -> dict[str, Object]:
+    """Return the references to the credentials of the cloned server, by libpq option."""
+    source = spec.clone_from or {}
+    return {key.lower(): source[key] for key in ("sslKey", "sslCert", "sslRootCert", "password") if key in source}
+
+
 def _certificate_projection(spec: ClusterSpec) -> Object:
     items = {spec.ca_secret: [{"key": "ca.crt", "path": "ca.crt"}]}
     for stem, name in (("server", spec.server_secret), ("replication", spec.replication_secret)):
         items[name] = [{"key": f"tls.{suffix}", "path": f"{stem}.{suffix}"} for suffix in ("crt", "key")]
+    for option, reference in _source_secrets(spec).items():
+        items.setdefault(reference["name"], []).append({"key": reference["key"], "path": f"source-{option}"})
     sources = [{"secret": {"name": name, "items": keys}} for name, keys in items.items()]
     return {"defaultMode": 0o640, "sources": sources}  # PostgreSQL refuses keys that all users can read
 

@@ -38,6 +38,7 @@ _TLS = {
     "ssl_cert_file": f"{CERTIFICATES}/server.crt",
     "ssl_key_file": f"{CERTIFICATES}/server.key",
 }
+_CLONE = {"method": "clone", "clone": {"command": "python3 /controller/instance.py clone", "no_params": True}}
 SOCKET_DIRECTORY = "/controller/run"
 """The same directory as in CloudNativePG."""
 
@@ -98,6 +99,8 @@ class ClusterSpec:
     synchronous: Mapping[str, Any] | None
     parameters: Mapping[str, str] = field(default_factory=dict)
     resources: Mapping[str, Any] = field(default_factory=dict)
+    clone_from: Mapping[str, Any] | None = None
+    """The entry of ``externalClusters`` that ``bootstrap.pg_basebackup`` names."""
 
     @property
     def app_secret(self) -> str:
@@ -145,7 +148,9 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
     """Parse a Cluster object. The API server has already checked the required fields."""
     metadata, spec = cluster["metadata"], cluster["spec"]
     name = metadata["name"]
-    initdb = spec.get("bootstrap", {}).get("initdb", {})
+    clone = spec.get("bootstrap", {}).get("pg_basebackup")
+    initdb = clone or spec.get("bootstrap", {}).get("initdb", {})
+    external = {entry["name"]: entry for entry in spec.get("externalClusters", ())}
     database = initdb.get("database") or "app"
     postgresql = spec.get("postgresql", {})
     return ClusterSpec(
@@ -172,6 +177,7 @@ def parse_cluster(cluster: Object) -> ClusterSpec:
         synchronous=postgresql.get("synchronous"),
         parameters=dict(postgresql.get("parameters", {})),
         resources=dict(spec.get("resources", {})),
+        clone_from=external.get(clone.get("source"), {}) if clone else None,
     )
 
 
@@ -224,6 +230,8 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
                 "retry_timeout": RETRY_SECONDS,
                 # As in CloudNativePG, the primary survives an API server outage if it can reach its replicas.
                 "failsafe_mode": True,
+                # CloudNativePG keeps a user's slots. Patroni can keep only all, so their size must be limited.
+                "ignore_slots": [{"type": "physical"}] if "max_slot_wal_keep_size" in spec.parameters else [],
                 "synchronous_mode": bool(synchronous),
                 "synchronous_mode_strict": bool(synchronous) and strict,
                 "synchronous_node_count": int(synchronous.get("number", 1)),
@@ -239,6 +247,7 @@ def patroni_config(spec: ClusterSpec) -> dict[str, Any]:
                 {"lc-collate": spec.bootstrap.collate},
                 {"lc-ctype": spec.bootstrap.ctype},
             ],
+            **({} if spec.clone_from is None else _CLONE),
             "post_init": "python3 /controller/instance.py bootstrap",
         },
         "postgresql": {

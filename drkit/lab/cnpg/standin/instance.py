@@ -18,6 +18,7 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import quote, urlencode
 
 SETTINGS = Path("/etc/cnpg-stand-in")
 SECRETS = Path("/etc/cnpg-stand-in-secrets")
@@ -152,6 +153,20 @@ def run_patroni() -> int:
             return os.waitstatus_to_exitcode(status)
 
 
+def clone() -> int:
+    """Apply ``bootstrap.pg_basebackup``. As in CloudNativePG, the source's configuration is replaced."""
+    source, data = json.loads((SETTINGS / "bootstrap.json").read_text())["source"], Path(os.environ["PGDATA"])
+    password = {"PGPASSWORD": Path(source.pop("password")).read_text()} if "password" in source else {}
+    argv = ["pg_basebackup", "-D", str(data), "-v", "-w", "-d", f"postgresql://?{urlencode(source, quote_via=quote)}"]
+    status = subprocess.run(argv, env={**os.environ, **password}, check=False).returncode
+    if status == 0:
+        data.chmod(0o700)
+        (data / "patroni.dynamic.json").unlink(missing_ok=True)
+        for name in ("postgresql.conf", "postgresql.base.conf", "postgresql.auto.conf"):
+            (data / name).write_text("")
+    return status
+
+
 def bootstrap() -> int:
     """Apply ``bootstrap.initdb`` in CloudNativePG's order. Patroni retries if this fails."""
     initdb = json.loads((SETTINGS / "bootstrap.json").read_text())
@@ -166,8 +181,12 @@ def bootstrap() -> int:
         (f"create database {database} owner {owner};", "postgres"),
         *((statement, initdb["database"]) for statement in initdb["post_init_application"]),
     ]
+    if initdb.get("source"):  # a clone gets only what it is missing
+        role, name = quote_literal(initdb["owner"]), quote_literal(initdb["database"])
+        tests = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
+        steps = [step for step, test in zip(steps, tests, strict=True) if not psql(f"select 1 from {test}")]  # noqa: S608 - quoted
     return 0 if all(psql(statement, target) is not None for statement, target in steps) else 1
 
 
 if __name__ == "__main__":
-    sys.exit({"run": run_patroni, "keep": sync_forever, "bootstrap": bootstrap}[sys.argv[1]]())
+    sys.exit({"run": run_patroni, "keep": sync_forever, "bootstrap": bootstrap, "clone": clone}[sys.argv[1]]())

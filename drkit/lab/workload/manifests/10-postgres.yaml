@@ -38,7 +38,7 @@ spec:
         - CREATE ROLE "Berichte & Export" NOLOGIN
   postgresql:
     # Each request logs in, and the default of 4,096 SCRAM iterations dominated CPU use on small hosts.
-    parameters: {shared_buffers: 32MB, max_connections: "100", scram_iterations: "256"}
+    parameters: {shared_buffers: 32MB, max_connections: "100", scram_iterations: "256", max_slot_wal_keep_size: 2GB}
     synchronous: {method: any, number: 1, dataDurability: preferred}
   storage: {size: 10Gi, storageClass: local-path}
   affinity:

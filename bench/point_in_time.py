@@ -1,0 +1,152 @@
+"""Benchmarks of continuous archiving: the time of a physical recovery, and the writes that a crash loses."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import signal
+import tempfile
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+from unittest.mock import patch
+
+from bench.backup_tools import run
+from bench.figures import SECONDS, TIMES, Figure
+from bench.testbed import PASSPHRASE, SETTINGS, SPARE, create_accounts, dump_to_file
+from drkit.backup.continuous.archiver import BATCH_SECONDS, WalSpool
+from drkit.backup.continuous.recovery import recover
+from drkit.common import process
+from drkit.common.config.loader import load_config
+from drkit.common.errors import DrkitError
+from drkit.common.progress import PlainReporter
+from drkit.lab import postgres as servers
+from drkit.points.wal_archive import WalArchive
+from drkit.points.wal_windows import recovery_windows
+from drkit.vault.configured import open_vaults
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from bench.figures import Results
+    from bench.testbed import Testbed
+
+
+_NAME = "shop"
+_PHYSICAL, _RPO = "physical restore", "rpo"
+_LAST_WRITE = "select coalesce(max(tid), 0), count(*) from public.history"
+
+
+@contextmanager
+def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, WalArchive]]:
+    """Start a server with one database, because a base backup includes all, and back it up to the Storage Box."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=testbed.directory)))
+        directory.chmod(0o711)
+        server = stack.enter_context(servers.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
+        own, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
+        create_accounts(own, _NAME, seed=0.5)
+        ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
+        config = {
+            "vaults": {"databases": {"url": box.url(directory.name), "passphrase": {"env": "PHRASE"}, "ssh": ssh}},
+            "databases": [{"name": _NAME, "dsn": {"env": "SOURCE"}, "continuous": True}],
+            "clusters": {SPARE: {"databases": [{"name": _NAME, "dsn": {"env": "TARGET"}}]}},
+        }
+        (directory / "drkit.json").write_text(json.dumps(config))
+        env = {"PHRASE": PASSPHRASE, "SOURCE": server.address(_NAME), "TARGET": testbed.postgres.address(SPARE)}
+        env |= {"XDG_STATE_HOME": str(directory / "state"), "XDG_CACHE_HOME": str(directory / "cache")}
+        stack.enter_context(patch.dict(os.environ, env))
+        stack.callback(shutil.rmtree, box.storage / directory.name, ignore_errors=True)
+        run(_drkit(own, "backup"), dict(os.environ))
+        loaded = load_config(directory / "drkit.json")
+        yield own, WalArchive(loaded, open_vaults(loaded), PlainReporter())
+
+
+def _drkit(own: Testbed, *arguments: str) -> list[str]:
+    return [*process.DRKIT_ARGV, *arguments, "--config", str(own.directory / "drkit.json")]
+
+
+def _recover(archive: WalArchive, query: str) -> tuple[float, tuple[int, ...]]:
+    """Return the seconds until the recovered server was open and checked, and the query's row."""
+    started = time.monotonic()
+    with recover(archive, recovery_windows(archive.read().streams[_NAME])[-1], None) as recovered:
+        seconds = time.monotonic() - started
+        with recovered.scratch.dsn(_NAME).connect() as session:
+            return seconds, session.execute(query).fetchall()[0]
+
+
+def measure_restore(testbed: Testbed, results: Results, rounds: int) -> None:
+    """Compare a physical recovery from the Storage Box with ``pg_restore --jobs 2`` from a local file, at 1 GB."""
+    with _archived_server(testbed, testbed.rows * 3 // 2) as (own, archive):
+        dump = own.directory / "dump"
+        dump_to_file(own, _NAME, dump)
+        commands = {
+            "pg_restore": [testbed.client("pg_restore"), "--jobs=2", "--exit-on-error", "-d", SPARE, str(dump)],
+            "into_target": _drkit(own, "restore", "--to", SPARE),
+        }
+        for _ in range(rounds):
+            recovery, (rows,) = _recover(archive, "select count(*) from public.accounts")
+            if rows != own.rows:
+                raise DrkitError(f"{rows} rows were recovered, expected {own.rows}")
+            seconds = {"recovery": recovery}
+            for name, argv in commands.items():
+                (testbed.recreate if name == "pg_restore" else testbed.drop)(SPARE)
+                testbed.checkpoint()
+                started = time.monotonic()
+                run(argv, {**os.environ, **testbed.libpq()})
+                seconds[name] = time.monotonic() - started
+            results.raw.append({"what": _PHYSICAL, **seconds})
+
+
+def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) -> None:
+    """Kill the primary and the archiver together under load. Recover from the vault, then with the spool too."""
+    for number in range(1, kills + 1):
+        with _archived_server(testbed, 1000) as (own, archive):
+            seconds = 10 if quick else random.SystemRandom().uniform(1.5, 2.5) * BATCH_SECONDS
+            times = _write_until_killed(own, seconds)
+            entry: dict[str, float] = {"round": number, "newest_acknowledged": len(times) - 1}
+            for place in ("vault", "host"):
+                _, (newest, count) = _recover(archive, _LAST_WRITE)
+                if newest != count:
+                    raise DrkitError(f"writes before the newest recovered one are missing: {count} of {newest}")
+                entry |= {f"newest_in_{place}": newest, place: round(times[-1] - times[newest], 3)}
+                WalSpool(archive, _NAME).drain()
+            print(f"  {entry}", flush=True)
+            results.raw.append({"what": _RPO, **entry})
+
+
+def _write_until_killed(own: Testbed, seconds: float) -> list[float]:
+    """Return the start time, and then the time at which each write was acknowledged."""
+    archiver = process.spawn(_drkit(own, "schedule", "archive"), env=os.environ, stderr=2)
+    postmaster = int((own.directory / "postgres/data/postmaster.pid").read_text().split()[0])
+    times = [time.monotonic()]
+    try:
+        with own.postgres.dsn(_NAME).connect() as session:
+            while times[-1] - times[0] < seconds:
+                time.sleep(0.01)
+                session.execute("insert into history (tid) values (%s)", [len(times)])
+                times.append(time.monotonic())
+            archiver.kill()
+            os.kill(postmaster, signal.SIGQUIT)  # ends all its processes at once, without a checkpoint
+    finally:
+        process.stop(archiver)
+    return times
+
+
+def figures(results: Results) -> Sequence[Figure]:
+    """Return the time ratios and the lost seconds."""
+    restores, kills = ([entry for entry in results.raw if entry.get("what") == what] for what in (_PHYSICAL, _RPO))
+    recovery, target = ([entry[key] / entry["pg_restore"] for entry in restores] for key in ("recovery", "into_target"))
+    vault, host = ([entry[key] for entry in kills] for key in ("vault", "host"))
+    candidates = [
+        Figure("restore: physical, to an open scratch server / pg_restore --jobs 2", TIMES, recovery, 0.5),
+        Figure("restore: physical, then loaded through a dsn / pg_restore --jobs 2", TIMES, target),
+        Figure("rpo: lost with drkit's host", SECONDS, vault),
+        Figure("rpo: lost with drkit's host, worst kill", SECONDS, sorted(vault)[-1:], 60),
+        Figure("rpo: lost if drkit's host survives", SECONDS, host),
+    ]
+    return [figure for figure in candidates if figure.values]

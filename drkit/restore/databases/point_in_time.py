@@ -1,0 +1,287 @@
+"""Point-in-time recovery as the first phase of a restore.
+
+Each selected stream is recovered in a scratch server and dumped to a local directory. That directory joins the catalog
+as the newest recovery point, so the rest of the restore treats it like any other. It stays until the restore has
+finished, so that ``--resume`` continues with exactly the same data.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from pydantic import TypeAdapter
+
+from drkit.backup import final_backup
+from drkit.backup.continuous.archiver import WalSpool, run_or_request
+from drkit.backup.continuous.maintenance import MAX_LAG_SECONDS, streams_of
+from drkit.backup.continuous.recovery import recover
+from drkit.backup.sources.cnpg_databases import LIST_DATABASES
+from drkit.backup.sources.dsn_databases import open_dump
+from drkit.common import process, state
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
+from drkit.common.errors import DrkitError, NoSuchPoint
+from drkit.points import archive_names, wal_windows
+from drkit.points.descriptor import OK, Descriptor, SourceEntry, Summary
+from drkit.points.point import Point
+from drkit.points.selection import matches_selector
+from drkit.postgres.connection import libpq_environment
+from drkit.postgres.database_access import LocalDumpProcess, NetworkDatabase
+from drkit.restore.engine import journal
+from drkit.restore.request import LATEST
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from typing import BinaryIO
+
+    from drkit.points.catalog import Catalog
+    from drkit.points.wal_archive import WalArchive
+    from drkit.points.wal_windows import RecoveryWindow, WalRecord
+    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.restore.request import RestoreRequest
+    from drkit.vault.vault import ArchiveInput, Vault
+
+
+RECOVERED = "(recovered)"
+"""The vault of recovered sources. No configured vault can have this name."""
+_DESCRIPTOR = "descriptor.json"
+_RESUME_PERIOD = timedelta(days=14)
+_BLOCK = 1024 * 1024
+_UNLOGGED = "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
+
+
+class _RecoveredFiles:
+    """The part of ``Vault`` that a restore uses. An archive's name is its path."""
+
+    name = RECOVERED
+
+    def open(self, name: str) -> BinaryIO:
+        return Path(name).open("rb")
+
+
+RECOVERED_FILES = cast("Vault", _RecoveredFiles())
+
+
+@dataclass(frozen=True)
+class _Choice:
+    stream: str
+    windows: list[RecoveryWindow]
+    databases: dict[str, str]
+
+
+class PointInTimeRecovery:
+    """The recoveries for one restore. A stream that cannot be recovered is restored from its dumps, with a warning."""
+
+    def __init__(self, archive: WalArchive, request: RestoreRequest) -> None:
+        self._archive, self._request = archive, request
+        self._root = state.state_dir() / "recovered"
+        self.warnings: list[str] = []
+
+    def describe(self, catalog: Catalog) -> list[str]:
+        """Return what ``recover`` would do, and its warnings."""
+        lines = []
+        for choice in self._choose(catalog):
+            end = choice.windows[0].end
+            time = format_timestamp(min(end, self._request.at or end))
+            lines.append(f"{choice.stream} is first recovered to {time} from its WAL, which replaces its dumps above")
+        return [*lines, *self.warnings]
+
+    def recover(self, catalog: Catalog, *, physical: bool = False) -> list[Point]:
+        """Recover the selected streams. With ``physical``, also keep the files of CloudNativePG clusters.
+
+        Raises:
+            NoSuchPoint: the requested time is in a gap.
+        """
+        if self._archive.config.continuous and self._request.point == LATEST:
+            self._store_local_wal()
+        points = []
+        for choice in self._choose(catalog):
+            for window in choice.windows[:2]:
+                try:
+                    points.append(self._recover(choice, window, physical=physical))
+                    break
+                except (DrkitError, OSError) as error:
+                    hint = f" ({error.hint})" if isinstance(error, DrkitError) and error.hint else ""
+                    self.warnings.append(f"cannot recover the base backup {window.base.archive}: {error}{hint}")
+            else:
+                self.warnings.append(f"{choice.stream} is restored from its dumps: later writes are missing")
+        return points
+
+    def earlier_points(self) -> list[Point]:
+        """Return what interrupted restores have recovered."""
+        files = self._root.glob(f"*/{_DESCRIPTOR}")
+        return [_as_point(TypeAdapter(Descriptor).validate_json(file.read_bytes())) for file in files]
+
+    def close(self) -> None:
+        """Delete the recovered files that no running or interrupted restore needs."""
+        for directory in self._root.glob("*.*"):
+            point, _, pid = directory.name.partition(".")
+            is_running = int(pid) != os.getpid() and state.pid_exists(int(pid))
+            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - _RESUME_PERIOD):
+                shutil.rmtree(directory, ignore_errors=True)
+
+    def _store_local_wal(self) -> None:
+        """Store the last seconds of WAL, which may be on this machine only."""
+        try:
+            for stream in self._archive.read().streams if self._archive.directory.exists() else ():
+                spool = WalSpool(self._archive, stream)
+                run_or_request(spool, spool.drain, seconds=120)
+        except DrkitError as error:
+            self.warnings.append(f"this machine may have newer WAL than the vault: {error.message}")
+
+    def _is_selected(self, source: str) -> bool:
+        entry, only = SourceEntry(source, "database", RECOVERED, OK), self._request.only
+        configured = (name for database in self._archive.config.continuous for name in source_names(database))
+        return any(source_matches(source, name) for name in configured) and (
+            not only or any(matches_selector(entry, selector) for selector in only)
+        )
+
+    def _choose(self, catalog: Catalog) -> Iterator[_Choice]:
+        sources = [source for entry in self._archive.config.continuous for source in source_names(entry)]
+        if not sources or self._request.point != LATEST:
+            return
+        if self._request.from_vault:
+            self.warnings.append("--from-vault restores dumps only, without the archived WAL")
+            return
+        try:
+            listing, damage = self._archive.audit(datetime.now(UTC))
+        except DrkitError as error:
+            self.warnings.append(f"cannot read the archived WAL, so writes after the dumps are missing: {error}")
+            return
+        self.warnings += dict.fromkeys(damage.values())
+        streams = {source: next(iter(streams_of(listing, source)), "") for source in sources}
+        self.warnings += [f"{source} has no archived WAL, only dumps" for source in sources if not streams[source]]
+        for stream in sorted(set(streams.values()) - {""}):
+            records = listing.streams[stream]
+            databases = {source: name for record in records for source, name in record.databases.items()}
+            selected = set(filter(self._is_selected, databases))
+            if selected and (windows := self._windows(stream, records, _dump_time(catalog, selected, self._request))):
+                yield _Choice(stream, windows, databases)
+
+    def _windows(self, stream: str, records: list[WalRecord], dumped: datetime | None) -> list[RecoveryWindow]:
+        at, available = self._request.at, wal_windows.recovery_windows(records)
+        windows = wal_windows.windows_for(available, at)
+        if not windows:
+            self.warnings.append(f"{stream} has no base backup from before that time, so its dumps are restored")
+            return []
+        end, newest = windows[0].end, max(mark.time for record in records for mark in record.marks)
+        message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
+        if at and end < at and end < newest and not self._request.accept_incomplete:
+            covered = ", ".join(f"{first} to {last}" for first, last in wal_windows.periods(available))
+            raise NoSuchPoint(
+                f"{message}: {format_timestamp(at)} is in a gap of its WAL; nothing was changed",
+                f"choose a time from {covered}; or take the last state before it with --accept-incomplete",
+            )
+        if dumped and dumped > end:
+            self.warnings.append(f"{message}, so its newer dumps are restored")
+            return []
+        system = windows[0].base.end.system
+        replaced = [window.end for window in available if window.base.end.system != system and window.end < end]
+        if replaced and not (dumped and dumped > max(replaced)):
+            time = format_timestamp(max(replaced))
+            self.warnings.append(f"{stream} was recreated after its last dump; for the old server's data: --at {time}")
+        if end < newest and not at:
+            self.warnings.append(f"{message}: its later WAL follows a gap")
+        return windows
+
+    def _recover(self, choice: _Choice, window: RecoveryWindow, *, physical: bool) -> Point:
+        at, config = self._request.at, self._archive.config
+        cluster = next((e for e in config.continuous if isinstance(e, CnpgDatabase) and e.cnpg == choice.stream), None)
+        with recover(self._archive, window, at) as recovered:
+            scratch, time = recovered.scratch, format_timestamp(recovered.time)
+            point = archive_names.new_point_id(recovered.time.astimezone(UTC))
+            directory = self._root / f"{point}.{os.getpid()}"
+            directory.mkdir(mode=0o700, parents=True)
+            with scratch.dsn("template1").connect() as session:
+                final_backup.reopen_all(session)
+                present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+            databases = {f"database/{choice.stream}/{name}": name for name in present} if cluster else {}
+            sources = []
+            for source, name in {**choice.databases, **databases}.items():
+                if self._is_selected(source) and name in present:
+                    sources.append(self._dump(scratch, source, name, directory))
+                elif self._is_selected(source) and (self._request.only or not cluster):
+                    self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
+            details: dict[str, Any] = {"passwords": True}
+            if physical and cluster and cluster.databases is None:
+                details["physical"] = _export_files(scratch, directory, window)
+            options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
+            with _client(scratch, "template1", "pg_dumpall", options) as output:
+                roles = _save(output, f"globals/{choice.stream}", "globals.sql", directory)
+        if recovered.time < (at or datetime.now(UTC) - timedelta(seconds=MAX_LAG_SECONDS)):
+            self.warnings.append(f"the WAL of {choice.stream} ends at {time}")
+        descriptor = Descriptor(point, config.cluster.name, time, time, (*sources, replace(roles, details=details)), {})
+        state.write_durably(directory / _DESCRIPTOR, TypeAdapter(Descriptor).dump_json(descriptor).decode())
+        self._archive.reporter.note(f"{choice.stream}: recovered to {time}")
+        return _as_point(descriptor)
+
+    def _dump(self, scratch: ScratchServer, source: str, database: str, directory: Path) -> SourceEntry:
+        with scratch.dsn(database).connect() as session:
+            if unlogged := ", ".join(name for (name,) in session.execute(_UNLOGGED)):
+                self.warnings.append(f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}")
+        access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
+        content = self._archive.config.proofs == "content"
+        with self._archive.reporter.task(f"reading {source}"), open_dump(access, content=content) as dump:
+            return replace(_save(dump, source, "database.dump", directory), details=dump.details())
+
+
+def _dump_time(catalog: Catalog, sources: set[str], request: RestoreRequest) -> datetime | None:
+    """Return the time of the newest dump that the request could use instead."""
+    points = (point for point in catalog.points if not request.at or point.created <= request.at)
+    return next((point.created for point in points if sources & {item.name for item in point.complete_sources}), None)
+
+
+def _as_point(descriptor: Descriptor) -> Point:
+    summary = Summary(
+        descriptor.id, descriptor.cluster, descriptor.created, complete=True, sources=descriptor.sources, sha256=""
+    )
+    return Point(summary, {}, recovered=descriptor)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RecoveredDatabase(NetworkDatabase):
+    """A database of a scratch server, dumped by a sandboxed client."""
+
+    scratch: ScratchServer
+
+    @contextmanager
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:  # noqa: ARG002 - the client matches
+        with _client(self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]) as output:
+            yield output
+
+
+@contextmanager
+def _client(scratch: ScratchServer, database: str, program: str, options: Sequence[str]) -> Iterator[LocalDumpProcess]:
+    with libpq_environment(scratch.dsn(database)) as (env, _):
+        child = process.spawn([*scratch.client(program), *options], env=env)
+    try:
+        yield LocalDumpProcess(child, f"the recovered database {database}", program)
+    finally:
+        process.stop(child)
+
+
+def _export_files(scratch: ScratchServer, directory: Path, window: RecoveryWindow) -> dict[str, str]:
+    options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
+    with _client(scratch, "template1", "pg_basebackup", options) as output:
+        entry = _save(output, "physical", "base.tar", directory)
+    return {"file": entry.archive, "image": window.base.server.image, "architecture": window.base.server.architecture}
+
+
+def _save(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
+    path, digest, size = directory / archive_names.slug(source), hashlib.sha256(), 0
+    with path.open("xb") as file:
+        while block := os.read(stream.fileno(), _BLOCK):
+            size += file.write(block)
+            digest.update(block)
+        file.flush()
+        os.fsync(file.fileno())
+    stream.finish()
+    kind = source.partition("/")[0]
+    return SourceEntry(source, kind, RECOVERED, OK, str(path), file=file_name, size=size, sha256=digest.hexdigest())

@@ -1,0 +1,48 @@
+"""The scheduler's WAL archiver. It is a process of its own, so that it can be stopped at any moment."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, LogLevel
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.common.progress import Log
+
+
+_RESTART_SECONDS = 5.0
+
+
+@contextmanager
+def keep_archiving(config_file: Path, log: Log) -> Iterator[None]:
+    """Run ``drkit schedule archive`` during the block, and restart it whenever it exits."""
+    stopping = threading.Event()
+    argv = [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
+    env = {**os.environ, LOG_FORMAT_VARIABLE: "json" if isinstance(log, JsonLog) else "text"}
+
+    def supervise() -> None:
+        with suppress(KeyboardInterrupt):  # drkit is shutting down
+            while not stopping.is_set():
+                child = process.spawn(argv, env=env, stdout=subprocess.DEVNULL, stderr=sys.stderr.fileno())
+                while child.poll() is None and not stopping.wait(1.0):
+                    pass
+                process.stop(child, grace_period=15.0)
+                if not stopping.wait(_RESTART_SECONDS):
+                    log.emit(LogLevel.WARNING, f"the WAL archiver exited with status {child.returncode}: restarting it")
+
+    thread = threading.Thread(target=supervise, name="WAL archiver", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()

@@ -1,0 +1,363 @@
+"""Continuous archiving and point-in-time recovery, with real PostgreSQL servers and Borg on loopback."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import tempfile
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+import pytest
+
+from drkit.backup import final_backup
+from drkit.backup.continuous import archiver, base_backup, maintenance
+from drkit.backup.continuous.archiver import WalArchiver, WalSpool, archive_now
+from drkit.backup.continuous.base_backup import back_up_stream
+from drkit.backup.continuous.recovery import recover
+from drkit.backup.continuous.streams import configured_streams
+from drkit.backup.sources.from_config import configured_sources
+from drkit.common import process
+from drkit.common.config.loader import load_config
+from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, SourceFailed, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import MemoryStream
+from drkit.lab import packages
+from drkit.lab import postgres as servers
+from drkit.lab.ports import free_port
+from drkit.points import signing
+from drkit.points.catalog import Catalog
+from drkit.points.wal_archive import WalArchive
+from drkit.points.wal_windows import recovery_windows, windows_for
+from drkit.postgres import programs
+from drkit.postgres.connection import libpq_environment
+from drkit.restore.databases.point_in_time import PointInTimeRecovery
+from drkit.restore.request import RestoreRequest
+from drkit.vault.configured import open_vaults
+from tests.contract.memory_vault import MemoryVault
+from tests.lab.site import Site, finish
+from tests.lab.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.backup.continuous.streams import WalStream
+    from drkit.lab.postgres import LabPostgres
+    from drkit.points.wal_windows import WalRecord
+
+
+_NOTES = "select note from public.notes order by id"
+
+
+@dataclass
+class Shop:
+    """A server of its own. ``archive`` has vaults in memory; the commands of ``site`` use Borg."""
+
+    site: Site
+    server: LabPostgres
+    home: Path
+    archive: WalArchive
+    stack: ExitStack
+
+    @property
+    def stream(self) -> WalStream:
+        return configured_streams(self.archive.config)[0]
+
+    def sql(self, *statements: str, database: str = "shop") -> Any:
+        with self.server.dsn(database).connect() as session:
+            cursor = [session.execute(statement) for statement in statements][-1]
+            return cursor.fetchall()[0][0] if cursor.description else None
+
+    def configure(self, name: str, value: str) -> None:
+        self.sql(f"alter system set {name} = '{value}'", "select pg_reload_conf()")
+        until(lambda: self.sql(f"show {name}") == value, every=0.1)
+
+    def write(self, note: str, *, switch: bool = False) -> datetime:
+        """Commit a row, and return a time after it."""
+        self.sql(f"insert into notes (note) values ('{note}')", *(["select pg_switch_wal()"] if switch else []))
+        return datetime.now(UTC)
+
+    def records(self) -> list[WalRecord]:
+        return self.archive.read().streams["shop"]
+
+    def recovered(self, at: datetime | None = None) -> list[str]:
+        window = windows_for(recovery_windows(self.records()), at)[0]
+        with recover(self.archive, window, at) as server, server.scratch.dsn("shop").connect() as session:
+            return [note for (note,) in session.execute(_NOTES)]
+
+    def restored(self) -> list[str]:
+        """Return the rows in the target, and drop it."""
+        with self.site.connect("shop_restored") as session:
+            notes = [note for (note,) in session.execute(_NOTES)]
+            session.execute("insert into notes (note) values ('the target is writable')")
+        with self.site.connect("postgres") as session:
+            session.execute("drop database shop_restored with (force)")
+        return notes
+
+    def crash(self) -> None:
+        pid_file = self.home / "data/postmaster.pid"
+        os.kill(int(pid_file.read_text().split()[0]), signal.SIGQUIT)
+        until(lambda: not pid_file.exists())
+
+    def start_standby(self) -> LabPostgres:
+        """Start a standby that receives nothing after its base backup."""
+        data, user, standby = self.home / "standby", programs.unprivileged(), replace(self.server, port=free_port())
+        with libpq_environment(self.server.dsn("shop")) as (env, _):
+            argv = [str(standby.bin_dir / "pg_basebackup"), "-D", str(data), "-c", "fast", "--no-sync"]
+            assert not process.run(argv, deadline=120, env={**env, "PGPASSWORD": standby.password}, user=user).status
+        (data / "standby.signal").touch()
+        with (self.home / "standby.log").open("wb") as log:
+            argv = [str(standby.bin_dir / "postgres"), "-F", "-D", str(data), "-p", str(standby.port), "-k", ""]
+            running = process.spawn([*argv, "-h", "127.0.0.1"], stdout=log, stderr=log, user=user)
+        self.stack.callback(process.stop, running)
+        programs.wait_until_ready(standby.dsn("shop"), running, self.home / "standby.log")
+        return standby
+
+
+@pytest.fixture
+def shop(
+    site: Site, lab_directory: Path, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Shop]:
+    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, site.env()[name])
+    site.write({"shop": "shop"}, targets={"shop": absent("shop_restored")})
+    text = site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true")
+    site.config.write_text(text.replace("lock_wait: 2", "lock_wait: 100"))
+    config = load_config(site.config)
+    signing.load_or_create_signer(config, may_create=True)
+    vaults = {name: MemoryVault(name) for name in config.vaults}
+    vaults["databases"].create()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
+        directory.chmod(0o755)
+        server = stack.enter_context(servers.server(directory))
+        (site.path / "from-0.dsn").write_text(server.address("shop"))
+        shop = Shop(site, server, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
+        shop.sql("create database shop", database="postgres")
+        shop.sql("create table notes (id serial primary key, note text)")
+        shop.configure("max_slot_wal_keep_size", "1GB")
+        yield shop
+
+
+def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop: Shop) -> None:
+    site = shop.site
+    assert site.run("backup", "--json").json()["continuous"]["shop"]["base_backup"]
+    scheduler = site.start("schedule", "run")
+    spool = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop")
+    try:
+        before = spool.status()
+        until(lambda: spool.status() != before, 120, 0.2)
+        good = shop.write("good")
+        shop.write("bad")
+        site.run("restore", "--to", "spare", "--at", good.isoformat())
+        assert shop.restored() == ["good"]
+        shop.write("last")
+        lsn = shop.sql("select pg_current_wal_lsn()::text")
+        until(lambda: shop.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots"), every=0.2)
+    finally:
+        scheduler.kill()
+        finish(scheduler)
+    shop.crash()
+    assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"]
+    assert shop.restored() == ["good", "bad", "last"]
+    assert not list(site.path.glob("state/drkit/recovered/*"))
+
+
+def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(shop: Shop) -> None:
+    site = shop.site
+    shop.write("last")
+    site.run("backup", "--final", expect=2)
+    site.run("backup", "--final", "--confirm", "shop")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("too late")
+    assert "database/shop: recoverable to any second from" in site.run("points").out
+    assert 'drkit_wal_healthy{cluster="shop",source="database/shop"} 1' in site.run("metrics").out
+    assert "point-in-time recovery of shop" in site.run("verify", "--deep").out
+    checks = {check["name"]: check["ok"] for check in site.run("check", "--json").json()["checks"]}
+    assert checks["vault wal"]
+    assert checks["continuous archiving of shop"]
+    site.run("prune")
+    for name in ("state", "cache"):
+        shutil.rmtree(site.path / name)
+    assert "shop: recovered to" in site.run("restore", "--to", "spare").err
+    assert shop.restored() == ["last"]
+    shutil.rmtree(site.path / "vault-wal")
+    site.run("schedule", "archive", "--check", expect=3)
+    assert "no archived WAL" in site.run("restore", "--to", "spare").err
+    assert shop.restored() == ["last"]
+    site.run("backup", "--reopen")
+    shop.write("open again")
+
+
+def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
+    shop.site.run("backup")
+    shop.write("after the dump")
+    archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
+    archive_now(archive, shop.stream)
+    with shop.site.connect("postgres") as session, session.transaction():
+        session.execute("lock table pg_database in share mode")
+        restore = shop.site.start("restore", "--to", "spare")
+        waiting = "select pg_terminate_backend(pid) from pg_locks where not granted"
+        until(lambda: session.execute("select from pg_locks where not granted").rowcount, 120, 0.2)
+        restore.kill()
+        finish(restore)
+        session.execute(waiting)
+    shutil.rmtree(shop.site.path / "vault-wal")
+    shop.site.run("restore", "--to", "spare", "--resume")
+    assert shop.restored() == ["after the dump"]
+
+
+def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: Shop) -> None:
+    with (
+        pytest.raises(BackupFailed, match="not final"),
+        final_backup.read_only(configured_sources(shop.archive.config)),
+    ):
+        shop.sql("begin read write", "insert into notes (note) values ('forced')", "commit")
+    shop.write("open again")
+
+
+def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
+    shop.configure("wal_keep_size", "256MB")
+    back_up_stream(shop.archive, shop.stream)
+    shop.write("replicated")
+    standby = shop.start_standby()
+    with closing(WalArchiver(shop.archive, shop.stream)) as running:
+        before = shop.write("lost in the failover", switch=True)
+        until(running.store_batch)
+        shop.crash()
+        with pytest.raises(SourceFailed):
+            running.store_batch()
+        shop.server = standby
+        shop.sql("select pg_promote()")
+        (shop.site.path / "from-0.dsn").write_text(standby.address("shop"))
+        after = shop.write("promoted")
+        shop.write("last")
+        until(running.store_batch)
+    assert back_up_stream(shop.archive, shop.stream)[1] is None
+    assert shop.recovered() == ["replicated", "promoted", "last"]
+    assert shop.recovered(after) == ["replicated", "promoted"]
+    assert shop.recovered(before) == ["replicated", "lost in the failover"]
+
+
+def test_a_lost_slot_leaves_a_refused_gap_and_a_new_base_backup(shop: Shop) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    shop.configure("max_slot_wal_keep_size", "16MB")
+    in_gap, *_ = [shop.write(note, switch=True) for note in "abc"]
+    assert shop.sql("checkpoint", "select wal_status from pg_replication_slots") == "lost"
+    shop.configure("max_slot_wal_keep_size", "1GB")
+    assert back_up_stream(shop.archive, shop.stream)[1] is not None
+    assert shop.recovered(datetime.now(UTC)) == ["a", "b", "c"]
+    with pytest.raises(NoSuchPoint, match="in a gap"):
+        PointInTimeRecovery(shop.archive, RestoreRequest(at=in_gap)).recover(Catalog())
+
+
+def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
+    archive_now(shop.archive, shop.stream)
+    until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
+    shop.configure("max_slot_wal_keep_size", "-1")
+    with pytest.raises(PreflightFailed, match="max_slot_wal_keep_size"):
+        archive_now(shop.archive, shop.stream)
+    assert shop.sql("select count(*) from pg_replication_slots") == 0
+
+
+def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base_backup, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(archiver, "MERGE_BATCHES", 3)
+    monkeypatch.setattr(WalArchive, "days", 1)
+    old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
+    before, times = len(shop.records()), []
+    with closing(WalArchiver(shop.archive, shop.stream)) as running:
+        for note in "abcde":
+            times.append(shop.write(note, switch=note == "b"))
+            until(running.store_batch)
+    assert len(shop.records()) < before + 5
+    assert not any(maintenance.plan_pruning(shop.archive, times[-1], (), record=True).values())
+    later = times[-1] + timedelta(days=400)
+    for vault, names in maintenance.plan_pruning(shop.archive, later, (), record=True).items():
+        shop.archive.vaults[vault].delete(names)
+    assert old != new
+    assert [record for record in shop.records() if record.base] == [new]
+    assert len(shop.archive.vaults["databases"].archives()) == 1
+    assert not shop.archive.audit(later)[1]
+    assert shop.recovered(times[2]) == ["a", "b", "c"]
+    assert "behind" in maintenance.continuous_status(shop.archive, later)[0].problem
+
+
+def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    for note in "ab":
+        shop.write(note, switch=True)
+        archive_now(shop.archive, shop.stream)
+    vault, last, now = shop.archive.vaults["wal"], shop.records()[-1], datetime.now(UTC)
+    window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
+    vault.delete([last.name])
+    with pytest.raises(VerificationFailed, match="missing"):
+        maintenance.plan_pruning(shop.archive, now, (), record=True)
+    with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
+        pass  # PostgreSQL itself promotes without an error
+    key, signature, payload = comment.split()
+    comments = {last.name: comment, "shop.wal-copy": comment, "shop.wal-forged": f"{key} {signature} A{payload}"}
+    for name, text in comments.items():
+        with MemoryStream(b"x" * last.size) as content:
+            vault.store(name, content, file_name="wal", comment=text)
+    assert shop.archive.read().untrusted.keys() == {"shop.wal-copy", "shop.wal-forged"}
+    with pytest.raises(VerificationFailed, match="checksum"):
+        shop.recovered()
+
+
+def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Shop) -> None:
+    for name in ("postgresql.conf", "postgresql.auto.conf"):
+        with (shop.home / "data" / name).open("a") as file:
+            file.write("shared_preload_libraries = 'missing'\ninclude '/controller/custom.conf'\n")
+    (shop.home / "data/standby.signal").touch()
+    shop.home.parent.joinpath("secret").write_text("readable by all")
+    back_up_stream(shop.archive, shop.stream)
+    with (
+        recover(shop.archive, recovery_windows(shop.records())[0], None) as server,
+        server.scratch.dsn("shop").connect() as session,
+        pytest.raises(psycopg.Error, match="could not open file"),
+    ):
+        session.execute(f"select pg_read_file('{shop.home.parent}/secret')")
+
+
+def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.site.config.write_text(f"{shop.site.config.read_text()}postgresql: {{scratch_image: '{scratch_image}'}}\n")
+    shop.archive = replace(shop.archive, config=load_config(shop.site.config))
+    back_up_stream(shop.archive, shop.stream)
+    shop.write("in the WAL")
+    archive_now(shop.archive, shop.stream)
+    monkeypatch.setattr(programs, "find_server_bin_dir", lambda *_: None)
+    recovery = PointInTimeRecovery(shop.archive, RestoreRequest())
+    points = recovery.recover(Catalog())
+    assert not recovery.warnings
+    assert points[0].sources[0].details["proof"]["tables"]["public.notes"]["rows"] == 1
+
+
+@pytest.fixture
+def postgresql_17(postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if postgres.major < 17:
+        bin_dir = packages.install_postgresql(lab_directory / "postgresql-17")
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
+    programs._find_installed.cache_clear()
+    yield
+    programs._find_installed.cache_clear()
+
+
+@pytest.mark.usefixtures("postgresql_17")
+def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base_backup, "BASE_INTERVAL", timedelta())
+    shop.configure("summarize_wal", "on")
+    full = back_up_stream(shop.archive, shop.stream)[1]
+    shop.write("between")
+    incremental = back_up_stream(shop.archive, shop.stream)[1]
+    shop.write("after")
+    archive_now(shop.archive, shop.stream)
+    assert full is not None
+    assert incremental is not None
+    assert incremental.size < full.size / 2
+    assert shop.recovered() == ["between", "after"]
