@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from drkit.cli.common import ConfirmOption, require_cluster_name
-from drkit.common.errors import BackupFailed, DrkitError, UsageError
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from enum import StrEnum
@@ -13,6 +11,7 @@ import typer
 
 from drkit.cli.common import (
     ConfigOption,
+    ConfirmOption,
     JsonOption,
     exit_codes_help,
     handle_errors,
@@ -20,9 +19,11 @@ from drkit.cli.common import (
     print_lines,
     print_table,
     reporter,
+    require_cluster_name,
     show_json,
 )
 from drkit.cli.completion import cache_names
+from drkit.common.errors import BackupFailed, DrkitError, UsageError
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:

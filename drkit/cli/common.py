@@ -151,7 +151,9 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     collected = gather_facts(
         setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
     )
-    collected = replace(collected, scheduler=job_status.read_scheduler_facts(setup.config), continuous=setup.continuous_status())
+    collected = replace(
+        collected, scheduler=job_status.read_scheduler_facts(setup.config), continuous=setup.continuous_status()
+    )
     return assess_status(collected), listings.fatal_error
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _COMMAND_GROUPS = {
     "Set up": "init check keys",
-    "Back up": "backup wal verify points prune vault",
+    "Back up": "backup verify points prune vault",
     "Restore": "restore runbook",
     "Rehearse": "drill audit lab",
     "Keep running": "status schedule cronjobs harden metrics notify support-bundle",

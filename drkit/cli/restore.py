@@ -38,9 +38,7 @@ def restore(
     ] = "latest",
     at: Annotated[
         str,
-        typer.Option(
-            "--at", metavar="TIME", help="Restore the newest state at or before this time (ISO 8601, UTC)."
-        ),
+        typer.Option("--at", metavar="TIME", help="Restore the newest state at or before this time (ISO 8601, UTC)."),
     ] = "",
     mode: Annotated[
         str,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -17,7 +16,6 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
-    print_table,
     print_table,
     reporter,
     set_up,
@@ -233,7 +231,13 @@ def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
     file = find_config(config_file).resolve()
     text = read_config_text(file)
     config, scheduled = _load_jobs(file)
-    return _LoadedSchedule(text, scheduled, _create_job_context(config, file), config.unscheduled_vaults, file if config.continuous else None)
+    return _LoadedSchedule(
+        text,
+        scheduled,
+        _create_job_context(config, file),
+        config.unscheduled_vaults,
+        file if config.continuous else None,
+    )
 
 
 def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, daemon: Daemon) -> _LoadedSchedule:

@@ -87,6 +87,7 @@ def rehearse(
         "report": report["report"],
         "sites": comparisons,
         "critical_path": report["critical_path"],
+        "notes": report["notes"],
         "warnings": report["warnings"],
         "steps": report["steps"],
     }

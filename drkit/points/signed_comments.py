@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from drkit.points.signing import Signer, Verifier
 
 
-RecordKind = Literal["verified", "accepted", "rollback"]
+RecordKind = Literal["verified", "accepted", "rollback", "wal"]
 
 
 def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:

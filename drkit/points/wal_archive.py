@@ -1,6 +1,6 @@
 """The vault of continuous archiving: storing signed records, and reading the data that they describe.
 
-Each archive carries its record in its comment, as ``KEY SIGNATURE zlib+base64(JSON)``. The record has the archive's
+Each archive carries its record, compressed and signed, in its comment. The record has the archive's
 name and the SHA-256 of the data, so archives can be neither forged nor swapped.
 """
 
@@ -21,6 +21,7 @@ from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, Vaul
 from drkit.points import archive_names, signing, wal_windows
 from drkit.points.archive_reader import open_checked
 from drkit.points.descriptor import OK, SourceEntry
+from drkit.points.signed_comments import decode_record, encode_record
 from drkit.points.wal_windows import WalRecord
 from drkit.vault.local_state import acquire_vault_lock
 
@@ -34,9 +35,6 @@ if TYPE_CHECKING:
     from drkit.points.archive_reader import ChecksumReader
     from drkit.points.wal_windows import BaseBackup, RecoveryWindow
     from drkit.vault.vault import ArchiveInput, Vault
-
-
-_SIGNED_PREFIX = b"drkit WAL record 1: "
 
 
 @dataclass(frozen=True)
@@ -85,8 +83,8 @@ class WalArchive:
 
     def store(self, record: WalRecord, content: ArchiveInput) -> None:
         """Sign a record and store it atomically with its content."""
-        signer, payload = self.signer(), base64.b64encode(zlib.compress(record.model_dump_json().encode()))
-        comment = f"{signer.public} {signer.sign(_SIGNED_PREFIX + payload)} {payload.decode()}"
+        payload = base64.b64encode(zlib.compress(record.model_dump_json().encode()))
+        comment = encode_record("wal", {"zlib": payload.decode()}, self.signer())
         with self.lock():
             self.vaults[WAL].store(record.name, content, file_name=WAL, comment=comment)
 
@@ -95,13 +93,12 @@ class WalArchive:
         listing, verifier = WalListing(), signing.load_verifier(self.config)
         for name, comment in self._comments().items():
             try:
-                key, signature, payload = comment.split(" ")
-                verifier.check(_SIGNED_PREFIX + payload.encode(), key, signature)
+                payload = decode_record("wal", comment, verifier)["zlib"]
                 record = WalRecord.model_validate_json(zlib.decompress(base64.b64decode(payload)))
             except (VerificationFailed, WrongKey) as error:
                 listing.untrusted[name] = error.message
             except ValueError:
-                listing.untrusted[name] = "its record is missing or malformed"
+                listing.untrusted[name] = "its record has an unknown format"
             else:
                 if record.name == name:
                     listing.streams.setdefault(record.stream, []).append(record)

@@ -139,7 +139,7 @@ class WalPrimary:
 
     def require_safe_settings(self, session: Connection) -> None:
         """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered."""
-        settings = dict(session.execute("select name, setting from pg_settings").fetchall())
+        settings: dict[str, str] = dict(session.execute("select name, setting from pg_settings").fetchall())
         limit = int(settings.get("max_slot_wal_keep_size", -1)) * 1024**2
         if limit < 0 or (self.volume_bytes and limit > self.volume_bytes // 2):
             raise PreflightFailed(

@@ -21,6 +21,7 @@ from drkit.backup.continuous.archiver import WalArchiver, WalSpool, archive_now
 from drkit.backup.continuous.base_backup import back_up_stream
 from drkit.backup.continuous.recovery import recover
 from drkit.backup.continuous.streams import configured_streams
+from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.backup.sources.from_config import configured_sources
 from drkit.common import process
 from drkit.common.config.loader import load_config
@@ -182,6 +183,8 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     assert checks["vault wal"]
     assert checks["continuous archiving of shop"]
     site.run("prune")
+    keys = collect_key_material(shop.archive.config, site.config.read_text())
+    assert "vaults.wal.borg-key" in {item.name for item in keys.items}
     for name in ("state", "cache"):
         shutil.rmtree(site.path / name)
     assert "shop: recovered to" in site.run("restore", "--to", "spare").err
@@ -200,13 +203,12 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
     archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
     archive_now(archive, shop.stream)
     with shop.site.connect("postgres") as session, session.transaction():
-        session.execute("lock table pg_database in share mode")
+        session.execute("lock table pg_database in share mode")  # blocks CREATE DATABASE
         restore = shop.site.start("restore", "--to", "spare")
-        waiting = "select pg_terminate_backend(pid) from pg_locks where not granted"
-        until(lambda: session.execute("select from pg_locks where not granted").rowcount, 120, 0.2)
+        until(lambda: any("create shop" in file.read_text() for file in shop.site.path.rglob("*.jsonl")), 120, 0.2)
         restore.kill()
         finish(restore)
-        session.execute(waiting)
+        session.execute("select pg_terminate_backend(pid) from pg_locks where not granted")
     shutil.rmtree(shop.site.path / "vault-wal")
     shop.site.run("restore", "--to", "spare", "--resume")
     assert shop.restored() == ["after the dump"]
@@ -300,11 +302,15 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
         maintenance.plan_pruning(shop.archive, now, (), record=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
-    key, signature, payload = comment.split()
-    comments = {last.name: comment, "shop.wal-copy": comment, "shop.wal-forged": f"{key} {signature} A{payload}"}
+    comments = {
+        last.name: comment,
+        "shop.wal-copy": comment,
+        "shop.wal-forged": f"{comment[:-20]}{comment[-20:].swapcase()}",
+    }
     for name, text in comments.items():
         with MemoryStream(b"x" * last.size) as content:
             vault.store(name, content, file_name="wal", comment=text)
+    assert "signature" in shop.archive.read().untrusted["shop.wal-forged"]
     assert shop.archive.read().untrusted.keys() == {"shop.wal-copy", "shop.wal-forged"}
     with pytest.raises(VerificationFailed, match="checksum"):
         shop.recovered()

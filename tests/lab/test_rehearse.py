@@ -51,4 +51,4 @@ def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
         lab_user.run("down", name=name)
     assert report["writes"]["kept"]
     assert report["writes"]["recovered"] > 0
-    assert "instead of being cloned" not in str(report["warnings"])
+    assert "exact copy of the recovered server" in str(report["notes"])

@@ -7,7 +7,6 @@ runs in the sandbox or the container.
 from __future__ import annotations
 
 import shlex
-import shutil
 import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -116,6 +115,7 @@ def unpack_base_backup(source: TarInput, directory: Path) -> None:
             elif entry.kind is EntryType.FILE and entry.name not in _IGNORED_FILES:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 with path.open("xb") as file:
-                    shutil.copyfileobj(content, file, _BLOCK)  # type: ignore[misc]  # read() has no default size
+                    while block := content.read(_BLOCK):
+                        file.write(block)
         except (FileExistsError, NotADirectoryError, RecursionError) as error:
             raise VerificationFailed(f"the base backup has an invalid entry: {entry.name[:100]!r}") from error

@@ -85,6 +85,8 @@ def create_or_clone(
     primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
     _remove_donor(api, cluster)
     source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
+    if source == _SOURCE:
+        call.note(f"{cluster} is an exact copy of the recovered server")
     return {"primary": primary.pod, "cloned": str(cluster) if source == _SOURCE else ""}
 
 
