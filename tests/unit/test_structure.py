@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from graphlib import TopologicalSorter
+from importlib import import_module
 from pathlib import Path
 
 import grimp
@@ -29,3 +30,11 @@ def test_imports_have_no_cycle() -> None:
     graph = grimp.build_graph("drkit", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert "drkit.cli.main" in TopologicalSorter(imports).static_order()
+
+
+def test_every_module_can_be_imported() -> None:
+    """Commands import lazily, and mypy accepts the import of a name that exists only for type checking."""
+    modules = grimp.build_graph("drkit", cache_dir=None).modules
+    for module in sorted(modules):
+        if not module.endswith("__main__"):
+            import_module(module)
