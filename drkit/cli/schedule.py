@@ -104,13 +104,15 @@ def _create_job_context(config: Config, file: Path) -> SchedulerContext:
 
     from drkit.common import process
     from drkit.common.clock import SystemClock
-    from drkit.common.progress import JsonReporter, make_log
+    from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, JsonReporter, make_log
     from drkit.monitor.notify.notifier import Notifier
     from drkit.schedule import push_metrics
     from drkit.schedule.job_records import JobStore
     from drkit.schedule.job_runner import SchedulerContext, VaultQueue
 
     log, cluster, stopping = make_log(), config.cluster.name, threading.Event()
+    if is_verbose() and isinstance(log, JsonLog):
+        os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
     notifier = Notifier(config, SystemClock(), JsonReporter(log))
     listeners: list[JobListener] = [notifier]
     if metrics_args := push_metrics.metrics_arguments(config, file):

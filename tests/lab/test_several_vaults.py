@@ -57,7 +57,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     result = site.run("backup", expect=3)
     assert "sealed, incomplete in vault offsite" in result.out
     assert "database/shop in vault offsite: " in result.err
-    assert "no longer exists" in result.err
+    assert result.err.count("no longer exists") == 1
     assert not (site.path / "offsite").exists()
     newest = site.points()[0]
     assert (newest["complete"], newest["incomplete_in"]) == (True, ["offsite"])
@@ -65,8 +65,9 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     assert {entry["point"] for entry in plan["draws_on"]} == {newest["id"]}
     status = site.run("status", "--json").json()
     assert status["verdict"] == "at risk"
-    assert any("offsite" in reason and "own disk" not in reason for reason in status["why"])
     assert any(f"{newest['id']} is incomplete in vault offsite" in finding["text"] for finding in status["findings"])
+    verification = site.run("verify", "--json", expect=None).json()
+    assert (verification["verified"], len(verification["unreached"])) == (False, 1)
 
 
 def test_archive_missing_from_one_vault_is_read_from_the_other(two: tuple[Site, str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pty
 import re
@@ -68,6 +69,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     assert list(load_config(site.config).vaults) == ["databases"]
 
     status = drkit("status").stdout
+    assert "no backup" not in status
     for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running"):
         assert risk in status
     site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
@@ -88,14 +90,18 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert "cannot connect" in drkit("init", "--database", "shop", expect=4).stderr
     monkeypatch.setenv("DATABASE_URL", site.postgres.address(small))
     drkit("init", "--database", "shop")
-    unused = 'vaults:\n  cluster: {url: unused, passphrase: {env: DATABASE_URL}, schedule: "0 3 * * *"}'
+    unused = 'vaults:\n  cluster: {url: unused, passphrase: {file: shop.dsn}, schedule: "0 3 * * *"}'
     site.config.write_text(site.config.read_text().replace("vaults:", unused, 1))
     passphrase = site.path / "databases.passphrase"
     log = drkit("backup", "--verbose").stderr
     assert re.search(r"pg_dump exited with 0 after \d", log)
     assert passphrase.read_text().strip() not in log
     assert "vault cluster: skipped" in drkit("verify").stderr
-    drkit("prune")
+    job = site.run("schedule", "once", "prune", "--json", "--verbose")
+    assert job.json()["outcome"] == "done"
+    messages = [json.loads(line)["message"] for line in job.err.splitlines()]
+    assert any("borg exited" in message for message in messages)
+    assert "[Service]" in json.loads(drkit("schedule", "unit", "--json").stdout)["unit"]
     assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
 
