@@ -264,7 +264,7 @@ def _format_offset(seconds: float) -> str:
 
 
 def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: bool = False) -> list[str]:
-    """Return the lines that ``--plan`` prints. ``brief`` shows only the title of each step."""
+    """Return the lines that ``--plan`` prints. ``brief`` leaves out the estimate and dependencies of each step."""
     mode = "" if restore_plan.mode == "databases" else f", mode {restore_plan.mode},"
     lines = [f"restore to {restore_plan.target}{mode} uses:"]
     rows = [[printable(source.source), source.point, format_age(source.age)] for source in restore_plan.draws_on]
@@ -281,7 +281,7 @@ def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: 
         for number, step in enumerate(restore_plan.steps, 1)
     ]
     if brief:
-        steps = [f"{number:>3} {printable(step.title)}" for number, step in enumerate(restore_plan.steps, 1)]
+        steps = [printable(f"{number:>3} {step.id}: {step.title}") for number, step in enumerate(restore_plan.steps, 1)]
     else:
         steps = format_table(["", "STEP", "DESCRIPTION", "ESTIMATE", "AFTER"], rows)
     lines += ["", "steps:", *steps, ""]
