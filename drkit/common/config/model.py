@@ -111,7 +111,7 @@ class Config(Model):
     @property
     def unused_vaults(self) -> frozenset[str]:
         """The default vault ``cluster``, in a setup that has only databases and stores them elsewhere."""
-        has_cluster = self.cluster.kubeconfig is not None or self.cluster.servers or self.volumes
+        has_cluster = bool(self.cluster.kubeconfig or self.cluster.servers or self.volumes)
         has_cluster = has_cluster or not all(isinstance(database, DsnDatabase) for database in self.databases)
         if has_cluster or not self.databases or CLUSTER in self._referenced_vaults(DATABASES):
             return frozenset()
