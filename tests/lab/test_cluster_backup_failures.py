@@ -102,7 +102,7 @@ def test_storage_box_filling_up_leaves_earlier_points_intact(lab: Lab, site: Sit
             result = site.run("backup", "--json", expect=3)
         finally:
             shell(server, f"rm {LARGE}")
-    assert "quota" in json.dumps(result.json()).lower() or "room" in json.dumps(result.json()).lower()
+    assert "quota" in json.dumps(result.json()).lower() or "free space" in json.dumps(result.json()).lower()
     configure(site, lab, vault)
     points = site.points()
     assert before in {point["id"] for point in points if point["complete"]}

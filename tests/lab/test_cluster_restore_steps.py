@@ -271,7 +271,7 @@ def test_operators_are_awaited_and_reported_if_not_ready(new: Plane, monkeypatch
 def test_cluster_of_another_restore_is_refused(sealed: Exported, new: Plane) -> None:
     record = {"metadata": {"name": "drkit-restore", "namespace": "kube-system"}, "data": {"restore": "another"}}
     new.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
-    with action_runner(sealed, new) as runner, pytest.raises(TargetNotEmpty, match="of the restore another"):
+    with action_runner(sealed, new) as runner, pytest.raises(TargetNotEmpty, match="belongs to restore another"):
         runner.run("apply")
     assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}
 

@@ -76,6 +76,9 @@ class StepRunner:
         primary = cluster_status(self.pair.lab, NAME, NAMESPACE).get("currentPrimary")
         return bool(primary) and any(program in line for line in self.pair.processes(str(primary)))
 
+    def is_loading_rows(self) -> bool:
+        return bool(self.pair.sql("postgres", "select 1 from pg_stat_progress_copy where command = 'COPY FROM'"))
+
 
 def step_result(child: subprocess.Popen[str], *words: str) -> Any:
     """Wait for a step that must succeed and return its result."""
@@ -194,7 +197,7 @@ def test_load_restarts_on_the_new_primary_after_a_failover(restoring: StepRunner
     restoring.run("create", BULKY)
     before = pair.primary
     child = restoring.start("load", BULKY)
-    until(lambda: restoring.is_running("--section=data"), _STEP_SECONDS, 0.05)
+    until(restoring.is_loading_rows, _STEP_SECONDS, 0.05)
     kubectl(pair.lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
     step_result(child, "load")
     for step in ("analyze", "verify", "rename-database", "settings"):
@@ -208,7 +211,7 @@ def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(restoring: St
     pair.sql("postgres", f"drop database {BULKY}")
     restoring.run("create", BULKY)
     child = restoring.start("load", BULKY)
-    until(lambda: restoring.is_running("--section=data"), _STEP_SECONDS, 0.05)
+    until(restoring.is_loading_rows, _STEP_SECONDS, 0.05)
     lines = pair.processes(pair.primary)
     started = descendants(child.pid)
     child.kill()

@@ -198,7 +198,7 @@ faults:
     finally:
         assert ssh(driller.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
     assert status == INVALID
-    assert "not seen" in " ".join(verdict["reasons"]) or "confirmed" in " ".join(verdict["reasons"])
+    assert "confirmed" in " ".join(verdict["reasons"])
 
 
 @pytest.mark.parametrize("fault", ["power-off", "isolate"])

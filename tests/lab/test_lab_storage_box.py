@@ -120,5 +120,5 @@ def test_exceeded_quota_exits_3_and_seals_nothing(lab: Lab, site: Site, database
     too_much = BULKY.replace("1, 3000", "1, 6000")
     site.write({"bulky": database(too_much)}, url=f"{small_quota_url(lab)}full", vault=vault_options(lab))
     result = site.run("backup", "--json", expect=3)
-    assert "quota" in json.dumps(result.json()).lower() or "room" in json.dumps(result.json()).lower()
+    assert "quota" in json.dumps(result.json()).lower() or "free space" in json.dumps(result.json()).lower()
     assert site.points() == []

@@ -211,7 +211,7 @@ def test_audit_of_a_point_checks_the_backed_up_certificates(scene: RunbookLab) -
     ending = {finding["id"] for finding in audit["findings"]}
     family = {"k3s-certificate-ends", "etcd-certificate-ends", "authority-ends", "ingress-certificate-ends"}
     assert (family & unchecked, family & ending) == (set(), set())
-    assert [note.split(" are ")[0] for note in audit["untold"]] == ["certificates of kubelets and kube-proxies"]
+    assert [note.split(" are ")[0] for note in audit["untold"]] == ["kubelet and kube-proxy certificates"]
 
 
 def test_runbook_reverts_the_fault_of_a_killed_drill(scene: RunbookLab) -> None:

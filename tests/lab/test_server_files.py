@@ -112,7 +112,7 @@ def test_extra_paths_include_unusual_names_and_links_but_not_sockets(server: Ssh
 
 
 def test_missing_extra_path_fails_the_source(server: SshNode) -> None:
-    with pytest.raises(SourceFailed, match=r"server-1.*\n.*extra: /srv/no such is not there"):
+    with pytest.raises(SourceFailed, match=r"server-1.*\n.*extra: /srv/no such not found"):
         read_source(ServerFilesSource(server, ("/etc/hostname", "/srv/no such")))
 
 

@@ -330,10 +330,11 @@ def _import_zone(project: SimulatedProject, engine: DockerClient, lab: LabTopolo
     state = traffic_routing.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
     for name, values in state.records.items():
         if name.endswith(f".{lab.zone}"):
-            records = [{"value": value} for value in values]
             label = name.removesuffix(f".{lab.zone}")
-            create_rrset(project, zone, {"name": label, "type": "A", "records": records})
-            project.advance()
+            for kind, is_ipv6 in (("A", False), ("AAAA", True)):
+                if records := [{"value": value} for value in values if (":" in value) == is_ipv6]:
+                    create_rrset(project, zone, {"name": label, "type": kind, "records": records})
+                    project.advance()
 
 
 def _wait_for_actions(project: SimulatedProject) -> None:

@@ -228,14 +228,12 @@ class SimulatedProject:
             targets = dict(self.target_addresses(raw))
             arguments = (raw["id"], self.reserved_addresses[raw["id"]].public, services, targets)
             self._sync_if_changed(raw["id"], arguments, self.backend.configure_balancer)
-        names = {
-            (zone["name"] if rrset["name"] == "@" else f"{rrset['name']}.{zone['name']}"): [
-                record["value"] for record in rrset["records"]
-            ]
-            for zone in self.resources["zones"].values()
-            for rrset in self.rrsets[zone["id"]].values()
-            if rrset["type"] in {"A", "AAAA"}
-        }
+        names: dict[str, list[str]] = {}
+        for zone in self.resources["zones"].values():
+            for rrset in self.rrsets[zone["id"]].values():
+                if rrset["type"] in {"A", "AAAA"}:
+                    name = zone["name"] if rrset["name"] == "@" else f"{rrset['name']}.{zone['name']}"
+                    names.setdefault(name, []).extend(record["value"] for record in rrset["records"])
         self._sync_if_changed("names", (names,), self.backend.set_dns_records)
 
     def _sync_if_changed(self, key: int | str, arguments: Any, update: Callable[..., None]) -> None:

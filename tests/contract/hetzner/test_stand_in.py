@@ -10,6 +10,7 @@ import requests
 from hcloud.images import Image
 from hcloud.load_balancers import LoadBalancerTarget
 from hcloud.server_types import ServerType
+from hcloud.zones import ZoneRecord
 
 from drkit.lab.hetzner_api import http_server
 from tests.contract.hetzner.restore_steps import TOKEN
@@ -132,6 +133,15 @@ def test_zone_records_are_published_to_dns(api: HetznerStandIn, machines: Memory
     create_old_cluster(api)
     api.project.close()
     assert list(machines.dns_records) == ["docfast.dev"]
+
+
+def test_a_and_aaaa_records_of_one_name_are_both_published(api: HetznerStandIn, machines: MemoryBackend) -> None:
+    zones = client(api).zones
+    zone = zones.create(name="example.org", mode="primary").zone
+    zones.create_rrset(zone, name="www", type="A", records=[ZoneRecord("192.0.2.1")]).action.wait_until_finished()
+    zones.create_rrset(zone, name="www", type="AAAA", records=[ZoneRecord("2001:db8::1")]).action.wait_until_finished()
+    api.project.close()
+    assert machines.dns_records == {"www.example.org": ("192.0.2.1", "2001:db8::1")}
 
 
 def test_errors_can_be_injected_over_http(api: HetznerStandIn) -> None:
