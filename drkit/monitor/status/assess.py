@@ -318,7 +318,10 @@ def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
             outcome = "exceeded its window" if drill.outcome == EXCEEDED else "was invalid"
             yield StatusFinding(f"drill/{drill.scenario}", NOTE, text + outcome, hint)
     for restore in facts.restores:
-        if not restore.finished:
+        if restore.unrestored:
+            text = f"the last restore to {restore.target} ({restore.started}) was partial"
+            yield StatusFinding(f"restore/{restore.target}", NOTE, text, f"see the report of restore {restore.restore}")
+        elif not restore.finished:
             text = f"the last restore to {restore.target} ({restore.started}) did not finish"
             yield StatusFinding(
                 f"restore/{restore.target}", NOTE, text, f"drkit restore --to {restore.target} --resume"

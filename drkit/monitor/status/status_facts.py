@@ -111,6 +111,8 @@ class RestoreFacts:
     seconds: float
     oldest: float | None
     finished: bool
+    unrestored: int = 0
+    """The number of items that a restore which ran to its end could not restore."""
 
 
 @dataclass(frozen=True)
@@ -345,7 +347,12 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         seconds,
         max(ages, default=None),
         document.get("proofs_equal") is True,
+        unrestored=len(fields.items(document, "partial")) if _ran_to_end(document) else 0,
     )
+
+
+def _ran_to_end(report: object) -> bool:
+    return any(fields.text(attempt, "status") == "finished" for attempt in fields.items(report, "attempts"))
 
 
 def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
 from typing import TYPE_CHECKING, Final
@@ -12,6 +13,7 @@ from drkit.common.text_format import join_truncated
 from drkit.points.partial_manifests import unreadable_kinds
 from drkit.restore.objects.object_selection import SOURCE
 from drkit.restore.objects.object_verification import qualified_name
+from drkit.restore.plan.rebuild_spec import MANIFESTS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 
 _MAX_FIELDS: Final = 10
+_ESSENTIAL_FIELD: Final = re.compile(r"spec\.(clusterIP|volumeName|ports\[.*\]\.nodePort)")
+"""Other fields may differ because a running controller has changed them. These mean a lost address or volume."""
 
 
 def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummary) -> None:
@@ -66,13 +70,20 @@ def report_comparison(
     missing = dict.fromkeys(find_missing(objects, comparison), "not found in the restored cluster")
     for entry, reason in {**missing, **refused}.items():
         call.partial(str(entry), reason=reason, retry=_retry_command(plan, entry))
+    rebuilt = plan.mode == MANIFESTS and not plan.request.namespaces
     explained: Counter[str] = Counter()
     for result in comparison.kinds:
         explained.update(result.explained)
         for change in result.different:
             # Without the values, which may be secret in any kind of object.
             paths = join_truncated([f"{field.path} {field.change}" for field in change.fields], _MAX_FIELDS)
-            call.warn(f"{result.kind} {qualified_name(change.namespace, change.name)} differs from the backup: {paths}")
+            name = f"{result.kind} {qualified_name(change.namespace, change.name)}"
+            if rebuilt and any(_ESSENTIAL_FIELD.fullmatch(field.path) for field in change.fields):
+                call.partial(
+                    f"fields of {name}", reason=paths, retry="free the old address or volume, then recreate the object"
+                )
+            else:
+                call.warn(f"{name} differs from the backup: {paths}")
         if result.omitted:
             call.warn(f"{result.kind} left out: {', '.join(result.omitted)}")
     if explained:

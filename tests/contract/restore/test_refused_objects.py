@@ -35,3 +35,17 @@ def test_kind_that_the_backup_could_not_read_is_named(site: ClusterSite) -> None
     with restoring(site) as work:
         work.run("apply")
     assert [what for what, _, _ in work.unrestored] == ["the newest state of bitnami.com/v1alpha1/sealedsecrets"]
+
+
+def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
+    services = resource("services", "Service")
+    site.api.resources.append(services)
+    add(site.api, services, "web")
+    site.api.objects[services.path][0]["spec"] = {"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]}
+    with restoring(site) as work:
+        work.run("apply")
+        site.api.objects[services.path][0]["spec"]["ports"][0]["nodePort"] = 31000
+        work.run("objects")
+    assert [item[:2] for item in work.unrestored] == [
+        ("fields of core/services shop/web", "spec.ports[0].nodePort changed")
+    ]
