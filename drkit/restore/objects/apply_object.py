@@ -127,7 +127,7 @@ class ObjectApplier:
             ApplyRejected: the object was rejected.
             KubeUnreachable: the API server is unreachable.
         """
-        if self.live_index.matches(entry, object_digest(desired)):
+        if self.live_index.may_exist(entry) and self.live_index.matches(entry, object_digest(desired)):
             return ApplyResult(ApplyAction.UNCHANGED)
         try:
             path = entry.path
