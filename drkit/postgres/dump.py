@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from drkit.postgres.sql_session import ManagedSession, RowTotals
 
 
-_BLOCK = 1024 * 1024
+_BLOCK = 256 * 1024
 _GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003
 _BUSY_STATES = (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, UNDEFINED_SCHEMA, SERIALIZATION_FAILURE, DEADLOCK)
 _SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")

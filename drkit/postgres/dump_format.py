@@ -30,8 +30,7 @@ _END_OF_ROWS = b"\\.\n\n\n"
 
 # Most versions write each row as one chunk: a sign byte, four bytes of length, and the line. Matching many short rows
 # at once is several times faster than a loop.
-_RUN_ROWS = 64
-_RUN = re.compile(rb"\0..\0\0[^\n]*+\n" * _RUN_ROWS + rb"(?=\0)", re.DOTALL)
+_RUNS = {rows: re.compile(rb"\0..\0\0[^\n]*+\n" * rows + rb"(?=\0)", re.DOTALL) for rows in (64, 8, 1)}
 _ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
 _SHORT_ROW_BYTES = 1024
 
@@ -234,24 +233,25 @@ class DumpReader:
 
     def _row_chunks(self, totals: RowTotals) -> Iterator[bytes]:
         """Yield a table's data, except for runs of short rows, which are added to the totals directly."""
-        failed_in = None
         while size := self._integer():
             if size > _SHORT_ROW_BYTES:
                 yield from self._pieces(size)
                 continue
             chunk = self._take(size)
             yield chunk
-            if failed_in is not self._buffer and chunk.find(b"\n") == size - 1 > 0:
+            if chunk.find(b"\n") == size - 1 > 0:  # a row ends here, and the end marker is still to come
                 self._add_runs(totals)
-                failed_in = self._buffer
 
     def _add_runs(self, totals: RowTotals) -> None:
-        while run := _RUN.match(self._buffer, self._position):
-            self._position = run.end()
-            if totals.checksum is None:
-                totals.rows += _RUN_ROWS
-            else:
-                totals.add(_ROW.findall(run[0]))
+        end, count = self._position, 0
+        for rows, pattern in _RUNS.items():
+            while run := pattern.match(self._buffer, end):
+                end, count = run.end(), count + rows
+        if totals.checksum is None:
+            totals.rows += count
+        else:
+            totals.add(_ROW.findall(self._buffer, self._position, end))
+        self._position = end
 
     def _next_block(self) -> bool:
         self._buffer, self._position = next(self._blocks, b""), 0

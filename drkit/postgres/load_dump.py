@@ -84,6 +84,8 @@ class DumpLoad:
         self._entries = {entry.id: entry for entry in dump.toc.entries}
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
+        tables = details["proof"]["tables"]
+        self._plain_tables = {split_identifiers(name): name for name in tables if "partition_of" not in tables[name]}
         missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
         self.result = LoadResult(
             warnings=[f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
@@ -149,12 +151,19 @@ class DumpLoad:
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
         if entry.kind == TABLE_DATA:
-            return replace(entry, copy=self._toc.encode(self._settings(entry)) + entry.copy)
+            return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
         if entry.kind in _EVALUATING or (entry.kind == "TABLE" and _EVALUATING_TABLE.search(entry.definition)):
             return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _EMPTY_PATH)
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
         return entry
+
+    def _copy_statement(self, entry: TocEntry) -> bytes:
+        """Load rows frozen, which speeds up the load and the index builds. Only for a table that this load created."""
+        name = self._plain_tables.get(self._toc.name(entry))
+        if name is None or self.result.refused:
+            return entry.copy
+        return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
 
     def _available_collation(self, match: re.Match[bytes]) -> bytes:
         name = self._toc.text(match[1])
