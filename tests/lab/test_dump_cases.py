@@ -12,6 +12,7 @@ import tempfile
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -27,6 +28,7 @@ from drkit.postgres.scratch.start import start_scratch_server
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.single_table import TableRequest, restore_table
 from drkit.restore.databases.staging_database import staging_name
+from drkit.restore.nodes.restore_datastore import _load as load_datastore
 from tests.lab.dump_routes import NAME, ROUTES, CaseBackup, CaseServer, back_up
 from tests.unit.drill.probes.standby import standby
 
@@ -361,3 +363,34 @@ def test_commands(site: Site, database: Callable[..., str], absent: Callable[...
     site.run(*table, expect=2)
     assert site.run(*table, "--as", "back", "--where", "customer = 7", "--json").json()["rows"] == 10
     assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
+
+
+def test_datastore_dump_belongs_to_the_restoring_role(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
+    old.create(
+        "create table kine (id serial primary key); insert into kine default values; grant all on kine to public"
+    )
+    new.create(options="owner shop")
+    backup = back_up(old.access(), tmp_path)
+    archive: Any = SimpleNamespace(vault=backup.origin.vault, source=backup.entry)
+    access = new.access(user="shop")
+    assert isinstance(access, NetworkDatabase)
+    load_datastore(access, archive)
+    assert new.sql("select id, nextval('kine_id_seq') from kine") == [(1, 2)]
+    assert new.sql("select tableowner, hasindexes from pg_tables where tablename = 'kine'") == [("shop", True)]
+
+
+def test_single_table_is_not_committed_before_the_checksum_matches(old: CaseServer, tmp_path: Path) -> None:
+    old.create(f"{INVOICES} create table later as select repeat('x', 100000) from generate_series(1, 50)")
+    backup = back_up(old.access(), tmp_path)
+    damaged = replace(backup, entry=replace(backup.entry, sha256="00" * 32)).target(old.access())
+    with pytest.raises(VerificationFailed, match="checksum"):
+        restore_table(damaged, backup.origin, TableRequest(table="invoice", new_name="back"))
+    assert old.sql("select to_regclass('back')") == [(None,)]
+
+
+@both_routes
+def test_other_encoding(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
+    old.create("""create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'")
+    new.create()
+    assert back_up(old.access(route), tmp_path).restore(new.access(route)).refused == []
+    assert new.sql('table "Maße"') == [("größer",)]
