@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 
 Fingerprint = dict[str, Any]
-"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?}``), ``sequences`` (name: ``[last, used, step]``),
-``large_objects`` (their number) and ``materialized_views`` (name: digest)."""
+"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?, "generated"?}``), ``sequences`` (name:
+``[last, used, step]``), ``large_objects`` (their number) and ``materialized_views`` (name: digest)."""
 _CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
@@ -49,7 +49,7 @@ _CANONICAL_SETTINGS = (
 )
 
 _BATCH = 50
-"""Tables per round trip. Their statements fit into a pipe's buffer, so sending them never waits for the results."""
+"""Relations per query."""
 
 _FORCED_ROW_SECURITY = "select oid::regclass::text from pg_class where relforcerowsecurity and row_security_active(oid)"
 
@@ -60,14 +60,19 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(session: ManagedSession, *, content: bool, encoding: str = "SQL_ASCII") -> Fingerprint:
+def take_fingerprint(
+    session: ManagedSession, *, content: bool, original: Mapping[str, Any] | None = None
+) -> Fingerprint:
     """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
         content: also compute a checksum of each table.
-        encoding: the encoding in which rows are hashed. The default means no conversion.
+        original: the details of the dump, so that the same columns are hashed in the same encoding.
     """
-    tables = system_catalog.list_tables(session)
+    tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
+    if original is not None:
+        tables = [_as_dumped(table, original["proof"]["tables"].get(table.name, {})) for table in tables]
+        encoding = original["encoding"]
     totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
     scans = {
@@ -75,8 +80,8 @@ def take_fingerprint(session: ManagedSession, *, content: bool, encoding: str = 
         for table in readable
         if content or table.has_planned_code
     }
-    for batch in batches(list(scans)):
-        session.scan([scans[name] for name in batch])
+    for scan in scans.values():  # one at a time: psql would not read further statements while its output is unread
+        session.scan([scan])
     for batch in batches([table.name for table in readable if table.name not in scans]):
         queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
         for index, rows in session.execute(" union all ".join(queries)):
@@ -84,8 +89,14 @@ def take_fingerprint(session: ManagedSession, *, content: bool, encoding: str = 
     return {"tables": table_fingerprints(tables, {**totals, **scans}), "large_objects": count_large_objects(session)}
 
 
+def _as_dumped(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
+    """Leave out the generated columns that the load had to turn into ordinary ones."""
+    return table._replace(columns=[name for name in table.columns if name not in recorded.get("generated", ())])
+
+
 def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableScan:
-    columns = f"({quote_identifier(table.columns[0])})" if table.columns and totals.checksum is None else ""
+    names = table.columns[:1] if totals.checksum is None else table.columns
+    columns = f"({', '.join(map(quote_identifier, names))})" if names else ""
     statement = f"copy {table.name} {columns} to stdout (encoding {quote_literal(encoding)})"
     return TableScan(statement=statement, checksum=totals.checksum, order=totals.order)
 
@@ -102,6 +113,8 @@ def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowT
         result[table.name] = {"rows": totals[table.name].rows}
         if totals[table.name].checksum is not None:
             result[table.name]["checksum"] = f"{_CHECKSUM_PREFIX}{totals[table.name].checksum}"
+        if table.generated:
+            result[table.name]["generated"] = table.generated
         if table.partition_of:
             result[table.name]["partition_of"] = table.partition_of
     return result
@@ -126,7 +139,7 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
     secured = session.execute(_FORCED_ROW_SECURITY).fetchall()
     if secured:  # a transaction keeps all its locks, so it is avoided otherwise
         session.execute("begin;" + ";".join(f"alter table {name} no force row level security" for (name,) in secured))
-    actual = {**take_fingerprint(session, content=content, encoding=details["encoding"]), **read_sequences(session)}
+    actual = {**take_fingerprint(session, content=content, original=details), **read_sequences(session)}
     if secured:
         session.execute("rollback")
     tables = dict(expected["tables"])

@@ -24,6 +24,7 @@ _TABLES = f"""
 select format('%I.%I', n.nspname, c.relname), c.oid::int8,
        array(select attname::text from pg_attribute
               where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = '' order by attnum),
+       array(select attname::text from pg_attribute where attrelid = c.oid and attgenerated <> '' order by attname),
        exists (select from pg_inherits where inhrelid = c.oid),
        array(select relid::text from pg_partition_ancestors(c.oid) where relid <> c.oid),
        c.relpersistence = 'u' and pg_is_in_recovery(), {HAS_PLANNED_CODE}
@@ -103,6 +104,7 @@ class CatalogTable(NamedTuple):
     oid: int
     columns: list[str]
     """Without generated columns."""
+    generated: list[str]
     inherits: bool
     partition_of: list[str]
     """The partitioned tables above this one. The root is last."""

@@ -32,7 +32,7 @@ from drkit.postgres.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.postgres.load_dump import DumpLoad
 from drkit.postgres.pg_restore import LocalPgRestore, StoredDump
 from drkit.postgres.source_settings import neutralize_session, set_statement
-from drkit.postgres.sql_session import INVALID_PARAMETER_VALUE, StatementFailed
+from drkit.postgres.sql_session import INVALID_PARAMETER_VALUE, StatementFailed, quote_identifier, try_statement
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -181,6 +181,8 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
         _require_rows(source, loaded, locale_error)
         problems = fingerprints.compare_restored(session, source.details)
         views = fingerprints.compare_restored_views(session, source.details)
+        if loaded.refused:
+            _drop_generated_columns(session, source)
     restored = _digest_restored_data(scratch, source, name, scratch.client("pg_dump"))
     if loaded.refused_extensions:  # their own tables do not exist; all others were counted above
         archived = {table: digest for table, digest in archived.items() if table in restored}
@@ -192,6 +194,14 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
         notes=tuple(f"{source.name}: {text}" for text in views),
         warnings=tuple(f"{source.name}: {text}" for text in first_lines(warnings, _MAX_SHOWN)),
     )
+
+
+def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:
+    """Keep the generated columns that the load turned into ordinary ones out of the next dump."""
+    for name, table in source.details["proof"]["tables"].items():
+        root = table.get("partition_of", [name])[-1]
+        for column in table.get("generated", ()):
+            try_statement(session, f"alter table {root} drop {quote_identifier(column)} cascade")
 
 
 def _require_rows(source: SourceEntry, loaded: LoadResult, locale_error: str) -> None:
