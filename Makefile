@@ -65,6 +65,10 @@ lint: setup ## check style, formatting, layers and types
 	@$(PYTHON_ENV)/lint-imports --no-cache --no-logo
 	@$(PYTHON_ENV)/mypy
 
+.PHONY: docs
+docs: setup ## build the documentation into build/site, and check its links
+	@$(PYTHON_ENV)/mkdocs build
+
 format: setup ## fix formatting and what ruff can fix safely
 	@$(PYTHON_ENV)/ruff check --fix .
 	@$(PYTHON_ENV)/ruff format .

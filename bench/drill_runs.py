@@ -68,7 +68,7 @@ class DrillCase(NamedTuple):
 
     @property
     def is_essential(self) -> bool:
-        """Whether the README needs this case. The setting has little effect unless a target is lost."""
+        """Whether the documentation needs this case. The setting has little effect unless a target is lost."""
         return self.checks == SETTINGS[0] or self.scenario in _TARGET_LOSS_SCENARIOS
 
 

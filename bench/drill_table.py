@@ -1,4 +1,4 @@
-"""The README's table of drill results: ``python -m bench.drill_table`` prints it from ``results/drills.json``.
+"""The documented table of drill results: ``python -m bench.drill_table`` prints it from ``results/drills.json``.
 
 A row is a scenario with one health check setting. A cell describes the worst probe of one kind over new connections:
 the median and maximum of its longest outage in the latest usable runs, and its window. The cell is bold if the maximum

@@ -1,4 +1,4 @@
-"""The README's table of predicted and measured outages: ``python -m bench.prediction_table`` prints it.
+"""The documented table of predicted and measured outages: ``python -m bench.prediction_table`` prints it.
 
 A row is a scenario, a health check setting and a probe kind. It describes the worst probe of that kind over new
 connections in the latest usable runs of ``results/drills.json``. A run is inside the error bar if every probe of the

@@ -31,7 +31,7 @@ from tests.unit.audit.fix_simulator import KINDS, reschedule
 from tests.unit.audit.reference_cluster import NOW, hardened, snapshot
 from tests.unit.audit.rule_violations import CASES
 from tests.unit.audit.test_fixes import broken_cluster, rule_findings
-from tests.unit.cluster.test_patches import load_readme_patches
+from tests.unit.cluster.test_patches import load_guide_patches
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -210,10 +210,10 @@ def _use_readme_container_name(objects: Objects) -> None:
     deployment("docfast")(objects)["spec"]["template"]["spec"]["containers"][0]["name"] = "docfast"
 
 
-def test_readme_patches_apply_to_the_reference_cluster(cluster: Plane, tmp_path: Path) -> None:
+def test_guide_patches_apply_to_the_reference_cluster(cluster: Plane, tmp_path: Path) -> None:
     reference = snapshot(_use_readme_container_name)
     reset_objects(cluster, reference)
-    declared = load_readme_patches(tmp_path)
+    declared = load_guide_patches(tmp_path)
     assert {result.state for result in apply.apply_declared_patches(cluster.api, declared)} <= {APPLIED, UNCHANGED}
     assert [(result.state, result.reason) for result in apply.check_patches(cluster.api, declared)] == [
         (UNCHANGED, "")

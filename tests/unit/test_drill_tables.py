@@ -1,4 +1,4 @@
-"""Tests for building the README's drill tables from verdicts."""
+"""Tests for building the documented drill tables from verdicts."""
 
 from __future__ import annotations
 

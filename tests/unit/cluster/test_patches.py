@@ -51,7 +51,7 @@ GOOD = (
     "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b},"
     " spec: {replicas: 0x3, paused: null}}\n"
 )
-README = Path(__file__).parents[3] / "README.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/audit.md"
 
 
 def deployment(namespace: str, name: str, **spec: Any) -> Object:
@@ -300,9 +300,9 @@ def test_patch_errors_name_line_and_column(tmp_path: Path) -> None:
         loader.load_config(file)
 
 
-def load_readme_patches(directory: Path) -> list[Any]:
-    """Load the README's example patches through a configuration file in ``directory``."""
-    text = README.read_text(encoding="utf-8")
+def load_guide_patches(directory: Path) -> list[Any]:
+    """Load the guide's example patches through a configuration file in ``directory``."""
+    text = GUIDE.read_text(encoding="utf-8")
     (block,) = [
         example for example in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if example.startswith("patches:\n- ")
     ]
@@ -311,8 +311,8 @@ def load_readme_patches(directory: Path) -> list[Any]:
     return loader.load_config(file).patches
 
 
-def test_readme_patches_apply_cleanly(memory: MemoryApi, api: HttpApi, tmp_path: Path) -> None:
-    declared = load_readme_patches(tmp_path)
+def test_guide_patches_apply_cleanly(memory: MemoryApi, api: HttpApi, tmp_path: Path) -> None:
+    declared = load_guide_patches(tmp_path)
     memory.add(DEPLOYMENTS, deployment("cnpg-system", "cnpg-controller-manager"), deployment("docfast", "docfast"))
     pooler = {"namespace": "postgres", "name": "main-db-pooler"}
     memory.add(POOLERS, {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Pooler", "metadata": pooler, "spec": {}})

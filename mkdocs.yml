@@ -1,0 +1,68 @@
+site_name: drkit
+site_description: Backup, disaster recovery and high-availability drills for small k3s clusters
+site_dir: build/site
+strict: true
+use_directory_urls: false  # the site also works from a disk
+hooks: [tools/docs_site.py]
+watch: [README.md, runbooks]
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark}}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Light}}
+
+markdown_extensions:
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+not_in_nav: /runbooks/  # their index pages list them by symptom
+
+nav:
+  - Overview: README.md
+  - Install and upgrade: install.md
+  - Quick start: quick-start.md
+  - Concepts: concepts.md
+  - Other tools: comparison.md
+  - Back up:
+      - A cluster: guides/backup.md
+      - Storage Box: guides/storage-box.md
+      - SSH access: guides/node-access.md
+      - Verification and retention: guides/verify.md
+      - Key escrow: guides/escrow.md
+  - Restore:
+      - A cluster: guides/restore.md
+      - PostgreSQL: guides/databases.md
+  - Rehearse:
+      - Drills: guides/drills.md
+      - Audit and patches: guides/audit.md
+      - The lab: guides/lab.md
+  - Keep running:
+      - Scheduling: guides/scheduling.md
+      - CronJobs: cronjobs/README.md
+      - Monitoring: guides/monitoring.md
+      - Troubleshooting: guides/troubleshooting.md
+  - Runbooks:
+      - Emergencies: runbooks/README.md
+      - Alerts: runbooks/alerts/README.md
+      - Audit findings: runbooks/audit/README.md
+  - Reference:
+      - Commands: reference/commands.md
+      - Configuration: reference/configuration.md
+      - Metrics and alerts: monitoring/README.md
+      - k3s installations: installations.md
+      - CloudNativePG: cloudnative-pg.md
+      - Security: security.md
+  - Project:
+      - Tests and speed: testing.md
+      - Drill results: drill-results.md
+      - Contributing: CONTRIBUTING.md
+      - Changelog: CHANGELOG.md
