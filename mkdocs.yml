@@ -41,6 +41,7 @@ nav:
   - Restore:
       - A cluster: guides/restore.md
       - PostgreSQL: guides/databases.md
+      - Kubernetes objects: guides/objects.md
   - Rehearse:
       - Drills: guides/drills.md
       - Audit and patches: guides/audit.md

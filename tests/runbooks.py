@@ -76,3 +76,8 @@ def pages(directory: Path = DIRECTORY) -> dict[str, Page]:
 def index(directory: Path = DIRECTORY) -> Page:
     """Return the index page of a runbook directory."""
     return Page("README", (directory / INDEX).read_text(encoding="utf-8"))
+
+
+def document(path: str) -> Page:
+    """Return any Markdown file, by its path in the repository."""
+    return Page(path, (DIRECTORY.parent / path).read_text(encoding="utf-8"))

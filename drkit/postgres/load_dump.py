@@ -176,10 +176,10 @@ class DumpLoad:
 
     def _settings(self, entry: TocEntry) -> str:
         owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
-        settings = owner_settings(self._details["settings"], owner=owner, schema=schema)
+        settings = owner_settings(self._details, owner=owner, schema=schema)
         if entry.kind == "MATERIALIZED VIEW DATA":
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
-        else:  # amounts are read as pg_dump wrote them
+        elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details["session"]["lc_monetary"]
         return set_statement(settings, local=True)
 

@@ -6,7 +6,7 @@ settings that its owner had in the source database.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from drkit.postgres.sql_session import quote_identifier, quote_literal
 from drkit.postgres.system_catalog import parse_list_setting
@@ -62,8 +62,9 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     return settings
 
 
-def owner_settings(settings: SourceSettings, *, owner: str, schema: str) -> dict[str, str]:
-    """Return the settings under which the expressions of an object are evaluated."""
+def owner_settings(details: Mapping[str, Any], *, owner: str, schema: str) -> dict[str, str]:
+    """Return the settings under which the expressions of an object are evaluated, from its dump's details."""
+    settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
     merged = {**settings.get("", {}), **settings.get(owner, {})}
     path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
     # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema.

@@ -403,7 +403,7 @@ def analyze_database(database: TargetDatabase) -> list[str]:
             warnings = []
             for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
                 # ANALYZE evaluates the expressions of indexes and statistics.
-                settings = owner_settings(database.source.details["settings"], owner=owner, schema=schema)
+                settings = owner_settings(database.source.details, owner=owner, schema=schema)
                 session.execute(set_statement(settings, local=False))
                 if try_statement(session, f"analyze {', '.join(tables)}"):
                     reasons = {table: try_statement(session, f"analyze {table}") for table in tables}

@@ -74,8 +74,9 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             toc = dump.toc
             table = next(entry for entry in toc.entries if entry.kind == "TABLE" and toc.name(entry) == old)
-            settings = owner_settings(source.details["settings"], owner=toc.text(table.owner), schema=old[0])
-            settings["lc_monetary"] = source.details["session"]["lc_monetary"]
+            settings = owner_settings(source.details, owner=toc.text(table.owner), schema=old[0])
+            if "lc_monetary" in source.details["session"]:
+                settings["lc_monetary"] = source.details["session"]["lc_monetary"]
             data = [
                 replace(entry, copy=_COPY_TARGET.sub(f"COPY {_ROWS}".encode(), entry.copy))
                 for entry in toc.entries

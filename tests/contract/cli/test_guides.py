@@ -1,0 +1,54 @@
+"""The guides that need no cluster work when they are copied into a shell."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from tests.runbooks import document
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from tests.lab.site import Site
+
+
+def test_quick_start_then_verification_and_escrow(site: Site, small: str, absent: Callable[..., str]) -> None:
+    config, databases = site.path / ".config/drkit/drkit.yaml", {"shop": small, "shop_restored": absent()}
+    page = document("docs/quick-start.md")
+    address = r"postgresql://USER:PASSWORD@HOST/(\w+)"
+    page = replace(page, text=re.sub(address, lambda url: f"'{site.postgres.address(databases[url[1]])}'", page.text))
+    backup, restore, status = page.blocks
+
+    assert "everything is intact" in site.run_block(backup).out
+    config.write_text(config.read_text().replace("#   spare", "  spare"))
+    assert page.settings[0].splitlines()[1] in config.read_text()
+    site.run_block(restore)
+    with site.connect(databases["shop_restored"]) as connection:
+        assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
+    assert "AT RISK" in site.run_block(status).out
+
+    site.run_runbook(document("docs/guides/verify.md"))
+
+    page = document("docs/guides/escrow.md")
+    create_key, export, recover = page.blocks
+    recipient = site.run_block(create_key).out.strip()
+    config.write_text(config.read_text() + page.settings[0].replace("ssh-ed25519 YOURPUBLICKEY", recipient))
+    site.run_block(export)
+    for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
+        config.with_name(name).unlink()
+    assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
+
+
+def test_dns_script_replaces_all_values_of_a_record(tmp_path: Path) -> None:
+    (script,) = (block.text for block in document("docs/guides/restore.md").blocks if block.text.startswith("#!"))
+    command = ["sh", "-c", "nsupdate() { cat; }\n" + script, "set-record", "a.test", "A", "192.0.2.1", "192.0.2.2"]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).splitlines() == [
+        "update delete a.test A",
+        "update add a.test 60 A 192.0.2.1",
+        "update add a.test 60 A 192.0.2.2",
+        "send",
+    ]

@@ -1,0 +1,34 @@
+"""Vaults that earlier versions wrote stay usable.
+
+Each archive in ``earlier_versions`` has ``vault`` and ``signing.key.pub`` of a ``Site``, after that version backed up
+the database ``small`` as ``shop`` with ``proofs: content``. Add one for each release.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.lab.site import Site
+
+ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
+def test_earlier_vault_is_restored_and_takes_new_backups(site: Site, absent: Callable[..., str], archive: Path) -> None:
+    subprocess.run(["tar", "-xzf", archive, "-C", site.path], check=True)
+    public_key, target = site.path / "signing.key.pub", absent()
+    site.write({"shop": target}, targets={"shop": target}, more=f"trusted_keys: ['{public_key.read_text().strip()}']")
+    public_key.unlink()
+
+    site.run("restore", "--to", "spare")
+    with site.connect(target) as connection:
+        assert connection.execute("select count(*), sum(total) from spent").fetchone() == (500, 2001000)
+    site.run("backup")
+    assert "4 of 4 archives" in site.run("verify").out

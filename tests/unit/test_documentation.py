@@ -1,0 +1,76 @@
+"""The documentation's commands, settings, file names and figures match the code. ``make docs`` checks the links."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+import typer.main
+
+from bench import drill_table, prediction_table
+from bench.drill_results import load_runs
+from drkit.cli.main import app
+from drkit.common.config.loader import parse_config
+from tests.runbooks import document
+from tests.unit.test_runbook_structure import parse
+
+ROOT = Path(__file__).parents[2]
+PATTERNS = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "cronjobs/*.md", "monitoring/*.md")
+PAGES = sorted(str(path.relative_to(ROOT)) for pattern in PATTERNS for path in ROOT.glob(pattern))
+VAULTS = "vaults: {cluster: {url: a, passphrase: {env: A}}, databases: {url: b, passphrase: {env: B}}}\n"
+DRKIT = typer.main.get_command(app)
+FENCE = re.compile(r"^```(\w*).*?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def split(line: str) -> list[str]:
+    return list(takewhile(lambda word: word not in {"|", ">", "&&"}, shlex.split(line, comments=True)))
+
+
+@pytest.mark.parametrize("path", PAGES)
+def test_yaml_examples_are_valid(path: str) -> None:
+    for text in document(path).settings:
+        parse_config(Path(path), text if re.search(r"(?m)^vaults:", text) else VAULTS + text, Path.absolute)
+
+
+@pytest.mark.parametrize("path", PAGES)
+def test_command_lines_parse(path: str) -> None:
+    script = "".join(text for language, text in FENCE.findall(document(path).text) if language in {"sh", "console"})
+    for line in re.findall(r"(?m)(?:^|\$ |&& )(?:\w+=\S+ )*(drkit .*)", script.replace("\\\n", " ")):
+        parse(DRKIT, split(line))
+
+
+@pytest.mark.parametrize("path", PAGES)
+def test_commands_and_options_in_prose_exist(path: str) -> None:
+    """Prose may leave out values and required arguments, so only the names are checked."""
+    for line in re.findall(r"`drkit\s((?!COMMAND)[^`]+)`", FENCE.sub("", document(path).text)):
+        command = DRKIT
+        for word in split(line):
+            if word.startswith("--"):
+                parameters = command.get_params(typer.Context(command))
+                assert any(word in parameter.opts for parameter in parameters), line
+            elif subcommands := getattr(command, "commands", None):
+                assert word in subcommands, line
+                command = subcommands[word]
+
+
+def test_files_and_functions_in_contributing_exist() -> None:
+    references = re.findall(r"`([\w/]+/[\w.]*)(?:: (\w+))?`", document("CONTRIBUTING.md").text)
+    assert references
+    for name, symbol in references:
+        path = ROOT / name if (ROOT / name).exists() else ROOT / "drkit" / name
+        assert path.exists(), name
+        assert not symbol or re.search(rf"(def|class) {symbol}\b", path.read_text(encoding="utf-8")), symbol
+
+
+@pytest.mark.parametrize("path", ["README.md", "CONTRIBUTING.md"])
+def test_entry_pages_stay_short(path: str) -> None:
+    assert len(document(path).text.splitlines()) <= 150
+
+
+def test_drill_tables_show_the_recorded_results() -> None:
+    """To update them, run ``python -m bench.drill_table`` and ``python -m bench.prediction_table``."""
+    for table in (drill_table, prediction_table):
+        assert "\n".join(table.rows(load_runs().values())) in document("docs/drill-results.md").text
