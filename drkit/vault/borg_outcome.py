@@ -106,6 +106,7 @@ _RULES = (
         "holds no Borg repository",
         "check the path; the first `drkit backup` creates the repository",
         frozenset({13, 15, 18}),
+        ("is not a valid repository",),  # over SSH, Borg 1.4.0 exits with 2 (borgbackup/borg#8631)
     ),
     _Rule(
         errors.RepositoryExists,

@@ -36,7 +36,9 @@ def test_quick_start_then_verification_and_escrow(site: Site, small: str, absent
     page = document("docs/guides/escrow.md")
     create_key, export, recover = page.blocks
     recipient = site.run_block(create_key).out.strip()
-    config.write_text(config.read_text() + page.settings[0].replace("ssh-ed25519 YOURPUBLICKEY", recipient))
+    section = page.settings[0].replace("ssh-ed25519 YOURPUBLICKEY", recipient)
+    config.write_text(re.sub(r"(?m)^escrow:.*\n  recipients:.*\n", section, config.read_text()))
+    site.environment["SPARE_DSN"] = site.postgres.address(databases["shop_restored"])
     site.run_block(export)
     for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
         config.with_name(name).unlink()

@@ -45,6 +45,7 @@ def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: t
 @pytest.mark.parametrize(
     ("words", "error"),
     [
+        ("/tmp/e is not a valid repository. Check repo config.", errors.NoRepository),
         ("Remote: Host key verification failed.", errors.HostKeyError),
         ("Remote: @ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @", errors.HostKeyError),
         ("Remote: u1@box: Permission denied (publickey).", errors.VaultUnreachable),
