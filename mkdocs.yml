@@ -34,6 +34,7 @@ nav:
   - Other tools: comparison.md
   - Back up:
       - A cluster: guides/backup.md
+      - Point-in-time recovery: guides/point-in-time-recovery.md
       - Storage Box: guides/storage-box.md
       - SSH access: guides/node-access.md
       - Verification and retention: guides/verify.md

@@ -23,6 +23,7 @@ class JobConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     cron: Cron
+    """Minute, hour, day of month, month and day of week. Sunday is 0."""
     limit: Seconds | None = Field(default=None, gt=0)
     """The time after which the job is stopped."""
 

@@ -48,15 +48,19 @@ class Config(Model):
     vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
     """``cluster`` and ``databases`` are the default vaults, and carry the backup schedules."""
     signing_key: Secret = Secret(file=Path("signing.key"))
+    """The key that signs recovery points. The first backup creates the file."""
     trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
+    """Further public keys whose signatures are accepted, such as those from before a rotation."""
     databases: list[Database] = []
     volumes: list[VolumeSelector] = []
     server_files: ServerFilesConfig = ServerFilesConfig()
     sealing: Literal["now", "later", "together"] = "now"
     """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
     proofs: Literal["rows", "content"] = "rows"
+    """What a restore compares for each table: the row count, or also a checksum of the content."""
     shrinkage: ShrinkageSettings = ShrinkageSettings()
     staging: Path | None = None
+    """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
     patches: Patches = []
     health: list[HealthUrl] = []

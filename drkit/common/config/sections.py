@@ -41,9 +41,11 @@ class SshConfig(Model):
 
     user: str | None = None
     key: Path | None = None
+    """The private key. Default: ssh-agent, then the keys in ``~/.ssh``."""
     known_hosts: Path | None = None
     port: int | None = Field(default=None, ge=1, le=65535)
     jump: str | None = None
+    """Jump hosts as ``USER@HOST:PORT``, separated by commas."""
 
 
 class VaultSsh(Model):
@@ -72,6 +74,7 @@ class ClusterConfig(Model):
     """The cluster that is backed up."""
 
     name: str = Field(default="cluster", min_length=1, max_length=63)
+    """Identifies the cluster in recovery points, and confirms destructive commands."""
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
     """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: SshConfig = SshConfig()
@@ -111,20 +114,25 @@ class VaultConfig(Model):
     """A Borg repository and how it is reached."""
 
     url: str
+    """A directory, or ``ssh://USER@HOST:PORT/./PATH``."""
     passphrase: Secret
     key_file: Path | None = None
     """Borg's key, for a repository created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
     storage_box: StorageBoxTokens = StorageBoxTokens()
     remote_path: str | None = None
+    """The Borg program on the remote host, such as ``borg-1.4``."""
     offsite: bool = False
     """Tells ``drkit status`` that a vault on this machine survives the loss of what is backed up."""
     schedule: Cron | None = None
+    """When to back up, in cron's five fields. Only for the vaults ``cluster`` and ``databases``."""
     keep: RetentionPolicy = RetentionPolicy()
     read_every: Seconds = Field(default=30 * 86400.0, gt=0)
     """``drkit verify`` reads the contents of every archive at least once in this time."""
     compression: str = Field(default="zstd,1", pattern=r"^(none|lz4|zlib(,\d+)?|lzma(,\d+)?|(auto,)?zstd(,\d+)?)$")
+    """As in ``borg create --compression``."""
     lock_wait: float = Field(default=60, ge=0, le=7 * 86400)
+    """Seconds to wait for another process that uses the vault."""
 
     @field_validator("url")
     @classmethod
@@ -159,6 +167,7 @@ class CnpgDatabase(Model):
     """All databases of a CloudNativePG cluster, or the named ones."""
 
     cnpg: str = Field(pattern=r"^[^/]+/[^/]+$")
+    """The Cluster, as ``NAMESPACE/NAME``."""
     databases: list[str] | None = None
     read_from: Literal["primary", "replica"] = "primary"
     continuous: bool = False
@@ -171,6 +180,7 @@ class DsnDatabase(Model):
 
     name: str = Field(min_length=1, max_length=200)
     dsn: Secret
+    """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
     continuous: bool = False
     """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
@@ -332,8 +342,11 @@ class Target(Model):
     """The cluster or databases that a restore builds or fills."""
 
     provider: Literal["hetzner", "ssh", "lab"] | None = None
+    """``hetzner`` and ``lab`` create servers; ``ssh`` uses existing ones."""
     token: Secret | None = None
+    """A Read & Write token of the Hetzner project."""
     location: str | None = None
+    """Default: that of the old servers, as for ``server_type`` and ``image``."""
     server_type: str | None = None
     image: str | None = None
     alternatives: list[AlternativeConfig] = []
@@ -341,7 +354,9 @@ class Target(Model):
     servers: list[str | Server] = []
     agents: list[str | Server] = []
     load_balancer: str | None = None
+    """The name of the load balancer that gets the new servers as targets."""
     network: str | None = None
+    """The name of the private network for the new servers."""
     dns: list[str | DnsName] = []
     """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
     ssh: SshConfig = SshConfig()

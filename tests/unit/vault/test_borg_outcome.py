@@ -45,7 +45,6 @@ def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: t
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        ("/tmp/e is not a valid repository. Check repo config.", errors.NoRepository),
         ("Remote: Host key verification failed.", errors.HostKeyError),
         ("Remote: @ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @", errors.HostKeyError),
         ("Remote: u1@box: Permission denied (publickey).", errors.VaultUnreachable),
@@ -117,3 +116,8 @@ def test_a_full_local_disk_is_recognised_without_a_file_name() -> None:
     assert type(interpret("databases", "/mnt/db", 2, stderr)) is errors.VaultFull
     remote = "Remote: OSError: [Errno 28] No space left on device"
     assert type(interpret("databases", "ssh://box/./db", 2, remote, own_disk_full=True)) is errors.VaultFull
+
+
+def test_empty_remote_directory_is_recognized_with_borg_1_4_0() -> None:
+    log = "/srv/vault is not a valid repository. Check repo config."
+    assert type(interpret("databases", "url", 2, log)) is errors.NoRepository
