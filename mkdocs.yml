@@ -4,6 +4,7 @@ site_dir: build/site
 strict: true
 use_directory_urls: false  # the site also works from a disk
 hooks: [tools/docs_site.py]
+extra_css: [site.css]
 watch: [README.md, runbooks]
 
 theme:

@@ -26,7 +26,7 @@ from drkit.common.config.sections import Secret
 from drkit.common.errors import EXIT_CODES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from mkdocs.config.defaults import MkDocsConfig
     from mkdocs.structure.files import Files
@@ -52,7 +52,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     def site_link(link: re.Match[str]) -> str:
         return os.path.relpath(_site_path(source.parent / link[0]), Path(page.file.src_uri).parent)
 
-    generated = {
+    generated: dict[str, Callable[[], Iterable[str]]] = {
         "exit codes": _exit_codes,
         "commands": lambda: _command_sections(typer.main.get_command(app), "drkit", None),
         "configuration": lambda: _config_sections(Config, ""),
@@ -89,7 +89,8 @@ def _command_sections(command: Any, name: str, parent: Any) -> Iterator[str]:
 def _config_sections(model: type[BaseModel], path: str) -> Iterator[str]:
     """Yield the table of a model's keys, and then those of the models below it."""
     descriptions, properties = _attribute_docstrings(model), model.model_json_schema()["properties"]
-    yield f"\n{'###' if '.' in path else '##'} `{path or 'drkit.yaml'}`\n\n{inspect.getdoc(model)}\n"
+    heading = "###" if "." in path.removesuffix(".NAME") else "##"
+    yield f"\n{heading} `{path or 'drkit.yaml'}`\n\n{inspect.getdoc(model)}\n"
     yield "| Key | Type | Default | Meaning |\n|---|---|---|---|"
     sections: list[str] = []
     for name, field in model.model_fields.items():
