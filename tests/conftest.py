@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import re
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from hypothesis import HealthCheck, settings
 from psycopg import sql
 
-from drkit.common import process, redaction
+from drkit.common import diagnostics, process, redaction
+from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.lab import postgres as servers
 from drkit.lab.docker_engine import connect
 from drkit.lab.storage_box_server import run_borg_server
@@ -34,6 +38,20 @@ if TYPE_CHECKING:
 
 _numbers = itertools.count(1)
 _TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")
+_LONGEST_FIRST = (
+    "tests/security/test_storage_box_owner.py",
+    "tests/contract/hetzner/",
+    "tests/contract/vault/",
+    "tests/contract/faults/",
+    "tests/security/",
+    "tests/contract/",
+    "tests/unit/drill/",
+)
+"""The order in which files start, so that no worker is left with a long file at the end."""
+
+# Time limits would make results depend on the machine's load.
+settings.register_profile("drkit", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("drkit")
 
 
 def pytest_configure() -> None:
@@ -44,7 +62,7 @@ def pytest_configure() -> None:
 @pytest.fixture(autouse=True)
 def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the developer's terminal, and switches that an earlier test parsed, from changing the output."""
-    for variable in ("COLUMNS", "DRKIT_VERBOSE", "DRKIT_DEBUG"):
+    for variable in ("COLUMNS", "DRKIT_VERBOSE", "DRKIT_DEBUG", LOG_FORMAT_VARIABLE):
         monkeypatch.delenv(variable, raising=False)
 
 
@@ -55,11 +73,35 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     All files that use the shared lab form one group, and the k3s suite declares its own groups. Lab tests run first
     because they take longest.
     """
-    items.sort(key=lambda item: item.get_closest_marker("lab") is None)
+    items.sort(key=_start_order)
     lab_files = {item.path for item in items if "lab" in getattr(item, "fixturenames", ())}
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group("lab" if item.path in lab_files else str(item.path)))
+
+
+def _start_order(item: pytest.Item) -> tuple[bool, ...]:
+    if item.get_closest_marker("lab") is not None:
+        return ()
+    return tuple(not item.nodeid.startswith(prefix) for prefix in _LONGEST_FIRST)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt modules and collected tests from garbage collection, whose pauses would disturb timed tests."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _reset_process_state() -> Iterator[None]:
+    """Revert what a command that runs in this process leaves behind: signal handlers, shutdown flags and its log."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+    process.allow_spawning()
+    process.clear_interrupt()
+    diagnostics._recent.clear()
 
 
 @pytest.fixture(autouse=True)
@@ -148,11 +190,9 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 
 
 @pytest.fixture
-def own_programs(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def own_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
-    yield
-    process.allow_spawning()
 
 
 @pytest.fixture

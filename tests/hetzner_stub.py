@@ -92,7 +92,7 @@ class _Handler(BaseHTTPRequestHandler):
 def serving(project: ProjectResources) -> Iterator[Api]:
     """Serve the API in a background thread."""
     with Api(project) as api:
-        thread = threading.Thread(target=api.serve_forever, daemon=True)
+        thread = threading.Thread(target=api.serve_forever, args=(0.02,), daemon=True)
         thread.start()
         try:
             yield api

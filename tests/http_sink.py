@@ -65,7 +65,7 @@ class _Handler(BaseHTTPRequestHandler):
 def sink() -> Iterator[Sink]:
     """Run a sink in a background thread."""
     with Sink() as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:
             yield server

@@ -161,7 +161,7 @@ def run_storage_box(directory: Path) -> Iterator[LoopbackStorageBox]:
     connections = shlex.quote(str(account.directory / "connections"))
     lines = [
         f"Port {account.sftp_port}",
-        f"SetEnv HOME={account.directory} PATH={Path(find_borg()).parent}:{os.defpath}",
+        f"SetEnv HOME={account.directory} BORG_SELFTEST=disabled PATH={Path(find_borg()).parent}:{os.defpath}",
         _sshd_config(account),
         "Subsystem sftp /usr/lib/openssh/sftp-server",
         f"AuthorizedKeysCommandUser {pwd.getpwuid(os.geteuid()).pw_name}",
@@ -206,7 +206,8 @@ def _sshd_config(server: BorgServer) -> str:
             "StrictModes no",
             "PrintMotd no",
             # Skip the user's shell startup files, which can be slow. A Storage Box has none.
-            f"SetEnv HOME={server.directory}",
+            # Borg's self-test would add half to the time that each `borg serve` takes to start.
+            f"SetEnv HOME={server.directory} BORG_SELFTEST=disabled",
             "MaxStartups 50",
             "",
         ]

@@ -120,7 +120,7 @@ class NodeSuite:
         mark = f"{MARK}1"
         with pytest.raises(DeadlineExceeded):
             node.run(["sh", "-c", f"sleep {mark} & sleep {mark}; true"], deadline=1)
-        until(lambda: not sleeping(node, mark), seconds=10)
+        until(lambda: not sleeping(node, mark))
 
     def test_output_is_streamed_completely(self, node: Node) -> None:
         with node.open(["sh", "-c", "head -c 3000000 /dev/zero; echo end"]) as output:
@@ -138,7 +138,7 @@ class NodeSuite:
         with node.open(["sh", "-c", f"echo on; sleep {mark}; true"]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
             assert sleeping(node, mark)
-        until(lambda: not sleeping(node, mark), seconds=10)
+        until(lambda: not sleeping(node, mark))
 
     def test_closing_the_stream_during_startup_stops_the_program(self, node: Node) -> None:
         mark = f"{MARK}4"
@@ -152,7 +152,7 @@ class NodeSuite:
         with node.open(["sh", "-c", undo, "sh", directory]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
             assert shell(node, 'ls "$1"', directory) == "there\n"
-        until(lambda: shell(node, 'ls "$1"', directory) == "", seconds=10)
+        until(lambda: shell(node, 'ls "$1"', directory) == "")
 
     def test_programs_run_with_low_priority(self, node: Node) -> None:
         """The cluster's own work comes first."""
@@ -199,7 +199,7 @@ class NodeSuite:
 
         with pytest.raises(VerificationFailed, match="another one"):
             node.send(f"{directory}/file", failing(), size=200_000, sha256=digest(bytes(200_000)), mode=0o600)
-        until(lambda: shell(node, 'ls "$1"', directory) == "", seconds=10)
+        until(lambda: shell(node, 'ls "$1"', directory) == "")
 
     def test_send_to_an_unwritable_path_is_reported(self, node: Node, directory: str) -> None:
         content = bytes(20_000_000)
@@ -222,7 +222,7 @@ class NodeSuite:
         with node.open(["python3", "-c", serve]) as output:
             port = int(os.read(output.fileno(), 10))
             with node.forward("127.0.0.1", port) as (host, local_port):
-                connection = http.client.HTTPConnection(host, local_port, timeout=10)
+                connection = http.client.HTTPConnection(host, local_port, timeout=60)
                 connection.request("HEAD", "/")
                 assert connection.getresponse().status == 200
                 connection.close()
@@ -236,7 +236,7 @@ class NodeSuite:
         finally:
             os.kill(child, 9)
             os.waitpid(child, 0)
-        until(lambda: not sleeping(node, mark), seconds=10)
+        until(lambda: not sleeping(node, mark))
 
 
 def ssh_node_script(address: str, user: str, key: str, known_hosts: str, port: int) -> str:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 DRKIT = str(Path(sys.executable).parent / "drkit")
 BORG = str(Path(sys.executable).parent / "borg")
 PASSPHRASE = "correct horse battery staple"
-_DEADLINE = 120.0
+_DEADLINE = 300.0
 
 
 @dataclass(frozen=True)
@@ -151,6 +151,7 @@ class Site:
         """Run Borg directly on the site's vault, bypassing drkit."""
         env = {**self.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_EXIT_CODES": "modern", "BORG_REPO": str(self.vault)}
         env |= {"BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes", "BORG_BASE_DIR": str(self.path / "other-borg")}
+        env["BORG_SELFTEST"] = "disabled"
         result = subprocess.run(
             [BORG, *arguments], env=env, cwd=self.path, capture_output=True, text=True, timeout=_DEADLINE, check=False
         )

@@ -60,7 +60,7 @@ def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab
         runbook_lab.backup()
         runbook_lab.last_good_time = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
-        runbook_lab.backup()
+        runbook_lab.point = runbook_lab.backup()["id"]
         yield runbook_lab
     lab_user.run("down", name=name)
 
@@ -136,11 +136,13 @@ def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(sce
     exported = finish(scene.shell("drkit keys export --to escrow.age"))
     assert exported.status in {0, 3}, exported
     assert "NOT INCLUDED: k3s-token" not in exported.out
+    known = {point["id"] for point in finish(scene.shell("drkit points --json")).json()["points"]}
+    assert known
     scene.config.unlink()
     try:
         checked, _, points = run_runbook(scene, "drkit-machine-lost")
         assert "descriptor is intact and signed" in checked
-        assert scene.point in points
+        assert {point for point in known if point in points} == known
         assert Path("/dev/shm/escrow/keys/k3s-token").read_text().strip()
     finally:
         scene.config.write_text(original)

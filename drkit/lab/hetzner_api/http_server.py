@@ -97,8 +97,9 @@ class _Handler(BaseHTTPRequestHandler):
     server: HetznerStandIn
     protocol_version = "HTTP/1.1"
     timeout = 60
-    # Buffer the response: two writes stall for 40 ms on Nagle's algorithm and delayed ACKs (RFC 896, RFC 1122).
     wbufsize = -1
+    # A response that exceeds the buffer takes two writes, and the second would wait 40 ms for a delayed ACK.
+    disable_nagle_algorithm = True
 
     def version_string(self) -> str:
         return BANNER

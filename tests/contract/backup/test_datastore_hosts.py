@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def down() -> Iterator[int]:
     """Yield a port that accepts connections and closes them, like a tunnel to a dead host."""
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         yield server.server_address[1]
         server.shutdown()
 

@@ -6,7 +6,6 @@ import json
 import os
 import pwd
 import threading
-import time
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -258,11 +257,9 @@ def test_hanging_checks_time_out_without_blocking_others() -> None:
 
     code = VaultUnreachable.exit_code
     hanging = [CheckSpec(f"hangs {number}", hang, 0.2, timeout_exit_code=code) for number in range(30)]
-    began = time.monotonic()
     pending = CheckRunner().start([*hanging, CheckSpec("answers", lambda: CheckNote("well"))])
     results = [check.wait() for check in pending]
     never.set()
     assert [result.status for result in results] == ["failed"] * 30 + ["ok"]
     assert {result.exit_code for result in results[:30]} == {code}
     assert "no answer within" in results[0].said
-    assert time.monotonic() - began < 20

@@ -57,7 +57,7 @@ def kubeconfig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     certificate, key = (base64.b64encode(pem).decode() for pem in (CERTIFICATE, KEY))
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         (directory / "k3s.yaml").write_text(
             "current-context: a\ncontexts: [{name: a, context: {cluster: a, user: a}}]\n"
             f"users: [{{name: a, user: {{client-certificate-data: {certificate}, client-key-data: {key}}}}}]\n"

@@ -279,7 +279,7 @@ def test_abort_from_another_thread_unblocks_a_writer() -> None:
         finished.wait()
 
     with (
-        serving(stalled) as endpoint,
+        serving(stalled, close_timeout=0.1) as endpoint,
         execute(endpoint, "s", "p", "c", ["program"], stdin=True) as running,
     ):
         threading.Timer(0.5, running.abort).start()

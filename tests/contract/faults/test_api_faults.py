@@ -208,7 +208,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     assert "1 pods evicted" in message
     assert "protect web/a" in message
     assert pod_names(api) == {"a", "d"}
-    assert sum("pods/a/eviction" in request for request in api.requests) > 1
+    assert count_attempts() == 3
 
 
 def test_drain_stops_evicting_after_revert_timer_fires(

@@ -89,16 +89,16 @@ def is_watched() -> bool:
     return False
 
 
-@pytest.mark.parametrize("moment", [0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98])
-def test_server_ends_up_running_after_sigkill_at_any_point(api: HetznerStandIn, moment: float) -> None:
+def test_server_ends_up_running_after_sigkill_at_any_point(api: HetznerStandIn) -> None:
     calls = run_until_killed(api, 0)
     assert calls is not None
     assert not is_off(api)
     assert leftover_notes() == ""
-    assert run_until_killed(api, max(1, round(calls * moment))) is None, "it was killed"
-    until(lambda: not is_watched())
-    assert not is_off(api)
-    power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
-    assert revert_leftovers(CLUSTER, [], power).failed == []
-    assert leftover_notes() == "", "the next run finds nothing more to do"
-    assert not is_off(api)
+    for moment in (0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98):
+        assert run_until_killed(api, max(1, round(calls * moment))) is None, "it was killed"
+        until(lambda: not is_watched())
+        assert not is_off(api), moment
+        power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+        assert revert_leftovers(CLUSTER, [], power).failed == []
+        assert leftover_notes() == "", "the next run finds nothing more to do"
+        assert not is_off(api), moment

@@ -129,7 +129,7 @@ def test_sold_out_server_type_is_retried(
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.faults = [RequestFault("/servers", "POST", times=2, status=412, code="resource_unavailable")]
-    server = hetzner(api, heard, timeout=5.0).ensure_server(desired, desired.servers[0].name)
+    server = hetzner(api, heard).ensure_server(desired, desired.servers[0].name)
     assert server.location == "nbg1"
     assert any("sold out: cax11 in nbg1" in note for note in heard.notes)
 
@@ -137,7 +137,7 @@ def test_sold_out_server_type_is_retried(
 def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
     desired = requested_resources(create_old_cluster(api), alternatives=[{"location": "fsn1"}])
     provider = hetzner(api, timeout=0.3)
-    provider.ensure_shared_resources(desired)
+    hetzner(api).ensure_shared_resources(desired)
     api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
     with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as caught:
         provider.ensure_server(desired, desired.servers[0].name)
@@ -159,12 +159,12 @@ def test_server_is_recreated_after_a_failed_action(api: HetznerStandIn, provider
 def test_server_that_never_starts_fails_and_can_be_destroyed(api: HetznerStandIn) -> None:
     desired = requested_resources(create_old_cluster(api))
     provider = hetzner(api, timeout=0.5)
-    provider.ensure_shared_resources(desired)
+    hetzner(api).ensure_shared_resources(desired)
     api.project.injected.failing = [FailedAction("start_server", "internal_error", 10**6)]
     with pytest.raises(ProviderFailed):
         provider.ensure_server(desired, desired.servers[0].name)
     api.project.injected.failing = []
-    provider.destroy(RESTORE)
+    hetzner(api).destroy(RESTORE)
     assert len(project_state(api)["servers"]) == 4
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -45,6 +46,7 @@ def killed_after(calls: int) -> Iterator[list[str]]:
         yield requests
 
 
+@cache
 def run_uninterrupted(
     set_up: Callable[[HetznerStandIn], DesiredResources],
 ) -> tuple[dict[str, Any], dict[str, Any], int, int]:
@@ -74,29 +76,24 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
 
 
 @pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
-def test_restore_can_be_rerun_after_a_kill_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
-    restored, _, calls, _ = run_uninterrupted(wanting)
-    assert calls > 10
-    for number in range(1, calls + 1):
+def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
+    wanting: Callable[[HetznerStandIn], DesiredResources],
+) -> None:
+    restored, destroyed, restore_calls, destroy_calls = run_uninterrupted(wanting)
+    assert restore_calls > 10
+    for number in range(1, max(restore_calls, destroy_calls) + 1):
         with serve_api(MemoryBackend(), TOKEN) as api:
             desired = wanting(api)
-            with killed_after(number), pytest.raises(Killed):
-                run_restore_steps(hetzner(api), desired)
+            if number <= restore_calls:
+                with killed_after(number), pytest.raises(Killed):
+                    run_restore_steps(hetzner(api), desired)
             run_restore_steps(hetzner(api), desired)
-            assert project_state(api) == restored, f"after call {number}"
-
-
-@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
-def test_destroy_can_be_rerun_after_a_kill_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
-    _, destroyed, _, calls = run_uninterrupted(wanting)
-    for number in range(1, calls + 1):
-        with serve_api(MemoryBackend(), TOKEN) as api:
-            desired = wanting(api)
-            run_restore_steps(hetzner(api), desired)
-            with killed_after(number), pytest.raises(Killed):
+            assert project_state(api) == restored, f"restore killed after call {number}"
+            if number <= destroy_calls:
+                with killed_after(number), pytest.raises(Killed):
+                    hetzner(api).destroy(RESTORE)
                 hetzner(api).destroy(RESTORE)
-            hetzner(api).destroy(RESTORE)
-            assert project_state(api) == destroyed, f"after call {number}"
+                assert project_state(api) == destroyed, f"destroy killed after call {number}"
 
 
 @pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def inject_errors(api: HetznerStandIn, **errors: Any) -> requests.Response:
     """Inject errors over HTTP, as a lab user does."""
     url = api.endpoint.removesuffix("/v1") + http_server.INJECTION_PATH
-    return requests.put(url, json=errors, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=10)
+    return requests.put(url, json=errors, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60)
 
 
 def assert_server_refused(api: HetznerStandIn, code: str, **body: Any) -> None:
@@ -36,8 +36,8 @@ def assert_server_refused(api: HetznerStandIn, code: str, **body: Any) -> None:
 
 
 def test_every_response_identifies_the_stand_in(api: HetznerStandIn) -> None:
-    refusal = requests.get(api.endpoint, timeout=10)
-    root = requests.get(api.endpoint, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=10)
+    refusal = requests.get(api.endpoint, timeout=60)
+    root = requests.get(api.endpoint, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60)
     assert (refusal.status_code, root.status_code) == (401, 200)
     for answer in (refusal, root):
         assert answer.headers["Server"] == http_server.BANNER
@@ -157,4 +157,4 @@ def test_errors_can_be_injected_over_http(api: HetznerStandIn) -> None:
     assert_server_refused(api, "maintenance", name="t")
     assert inject_errors(api, faults=[{"wrong": 1}]).status_code == 422
     url = api.endpoint.removesuffix("/v1") + http_server.INJECTION_PATH
-    assert requests.put(url, json={}, timeout=10).status_code == 401
+    assert requests.put(url, json={}, timeout=60).status_code == 401

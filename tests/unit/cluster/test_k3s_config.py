@@ -69,8 +69,8 @@ def test_agent_settings_come_from_the_agent_unit() -> None:
     "text",
     [
         BOMB,
-        b"[" * 20_000,
-        b"node-label:\n" + b"- a=b\n" * 100_000,
+        b"node-label: " + b"[" * 100 + b"]" * 100,
+        b"node-label:\n" + b"- a=b\n" * 2000,
         b"token: [unclosed\n",
         b"- a list\n",
         b"\xff\xfe\x00",
@@ -78,7 +78,8 @@ def test_agent_settings_come_from_the_agent_unit() -> None:
     ],
     ids=["aliases", "deep", "long", "open", "list", "no-text", "no-integer"],
 )
-def test_hostile_configuration_is_rejected(text: bytes) -> None:
+def test_hostile_configuration_is_rejected(text: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.common.safe_yaml.MAX_VALUES", 1000)
     with pytest.raises(SourceFailed, match=CONFIG):
         parse_settings({CONFIG: text})
 

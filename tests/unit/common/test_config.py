@@ -200,9 +200,9 @@ _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for 
     ids=["lists", "mappings", "lines", "dashes", "one-list", "one-value-a-line", "aliases-in-a-row"],
 )
 def test_hostile_file_is_rejected_quickly(tmp_path: Path, text: str, place: str, says: str) -> None:
-    began = time.process_time()
+    began = time.thread_time()
     message = _load_error(tmp_path, text)
-    assert time.process_time() - began < 10
+    assert time.thread_time() - began < 10
     assert message.startswith(f"drkit.yaml:{place}")
     assert says in message
 

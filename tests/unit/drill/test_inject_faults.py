@@ -167,7 +167,7 @@ def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
         injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
         injector = FaultInjector(faults, injections, recorder, no_node_problems)
         injector.start()
-        assert faults[0].checked.wait(10)
+        assert faults[0].checked.wait(60)
         injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)
     assert (1, "sent") not in phases(tmp_path / "record")
@@ -201,7 +201,7 @@ def test_confirmation_is_retried_on_unreachable_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looks: int, last: str
 ) -> None:
     """A node under memory pressure may refuse logins briefly."""
-    monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 1.0)
+    monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 60.0 if last == "confirmed" else 0.5)
 
     class Busy(FakeFault):
         attempts = 0
@@ -298,14 +298,14 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
     class Slow(FakeFault):
         def revert(self) -> str:
             undoing.set()
-            assert interrupted.wait(10)
+            assert interrupted.wait(60)
             return super().revert()
 
     join = threading.Thread.join
 
     def join_interrupted(thread: threading.Thread, timeout: float | None = None) -> None:
         if not interrupted.is_set() and thread.name.startswith("fault"):
-            assert undoing.wait(10)
+            assert undoing.wait(60)
             interrupted.set()
             raise KeyboardInterrupt
         join(thread, timeout)
@@ -316,7 +316,7 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
         injections = [Injection("power-off", "w1", 0, 600), Injection("power-off", "w2", 600, 600)]
         injector = FaultInjector(faults, injections, recorder, no_node_problems)
         injector.start()
-        assert faults[0].checked.wait(10)
+        assert faults[0].checked.wait(60)
         with pytest.raises(KeyboardInterrupt):
             injector.stop()
     assert not any(fault.on or fault.armed for fault in faults)

@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
-QUICK = LeaseTiming(duration=1, renew_interval=0.1, poll_interval=0.02)
-WAIT_SECONDS = 20.0
+QUICK = LeaseTiming(duration=60, renew_interval=0.1, poll_interval=0.02)
+EXPIRING = LeaseTiming(duration=1, renew_interval=0.1, poll_interval=0.02)
+WAIT_SECONDS = 60.0
 
 
 @pytest.fixture
@@ -139,12 +140,12 @@ def test_stale_lease_is_taken_over_regardless_of_its_timestamp(memory: MemoryApi
 
 
 def test_holder_with_wrong_clock_keeps_lease(memory: MemoryApi) -> None:
-    put_foreign_lease(memory, renewTime="2001-01-01T00:00:00.000000Z")
+    put_foreign_lease(memory, renewTime="2001-01-01T00:00:00.000000Z", leaseDurationSeconds=60)
     stop = threading.Event()
 
     def renew() -> None:
         for second in range(60):
-            put_foreign_lease(memory, renewTime=f"2001-01-01T00:00:{second:02}.000000Z")
+            put_foreign_lease(memory, renewTime=f"2001-01-01T00:00:{second:02}.000000Z", leaseDurationSeconds=60)
             if stop.wait(0.2):
                 return
 
@@ -204,7 +205,7 @@ def test_lease_survives_api_outage(memory: MemoryApi) -> None:
 
 def test_lease_expires_if_release_fails(memory: MemoryApi) -> None:
     with ExitStack() as stack:
-        stack.enter_context(acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK))
+        stack.enter_context(acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=EXPIRING))
         memory.fail("leases", times=10_000, status=503)
     memory.faults.clear()
     assert lease_spec(memory)["holderIdentity"]

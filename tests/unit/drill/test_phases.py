@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -30,6 +29,7 @@ from drkit.drill.record import (
     read_record,
 )
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
+from tests.lab.waiting import until
 from tests.unit.drill.fake_fault import FakeFault
 
 if TYPE_CHECKING:
@@ -47,16 +47,21 @@ DRILL = Drill(
     probes=(Probe("page", "http", "http://127.0.0.1/", EVERY, 0.1, 1.0),),
     injections=(Injection("switch", "w1", 0.0, 0.3),),
     needed=3,
-    settle_seconds=0.5,
+    settle_seconds=60.0,
 )
 
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the steady-state timeout, and tolerate stale results on a busy test host."""
-    monkeypatch.setattr("drkit.drill.phases._STEADY_EXTRA_SECONDS", 0.5)
+    """Tolerate stale results on a busy test host."""
     monkeypatch.setattr("drkit.drill.phases._STALE_SECONDS", 20.0)
     monkeypatch.setattr("drkit.drill.inject_faults._RETRY_SECONDS", 0.1)
+
+
+@pytest.fixture
+def never_steady(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the wait for a steady state that does not come."""
+    monkeypatch.setattr("drkit.drill.phases._STEADY_EXTRA_SECONDS", 1.0)
 
 
 @dataclass
@@ -152,6 +157,7 @@ def test_ineffective_fault_invalidates_drill(tmp_path: Path, fails: str, monkeyp
     assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(fails)
 
 
+@pytest.mark.usefixtures("never_steady")
 def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", FakeCluster(broken=True))
     assert entry_labels(FaultPhase, entries) == []
@@ -159,18 +165,24 @@ def test_no_fault_is_injected_while_probes_fail(tmp_path: Path) -> None:
     assert entry_labels(EndEntry, entries) == ["done"]
 
 
+@pytest.mark.usefixtures("never_steady")
 def test_no_fault_is_injected_into_unhealthy_cluster(tmp_path: Path) -> None:
     entries = run_and_read(tmp_path / "record", FakeCluster(problems=["node w2 is not ready"]))
     assert entry_labels(FaultPhase, entries) == []
     assert [entry.message for entry in entries if isinstance(entry, SteadyStateCheck)] == ["node w2 is not ready"]
 
 
+@pytest.mark.usefixtures("never_steady")
 def test_probes_are_rechecked_after_slow_health_check(tmp_path: Path) -> None:
     cluster = FakeCluster()
 
     def broken_meanwhile() -> None:
         cluster.broken = True
-        time.sleep(5 * EVERY)
+        until(
+            lambda: any(
+                isinstance(entry, ProbeResult) and entry.outcome == FAILED for entry in read_record(tmp_path / "record")
+            )
+        )
 
     cluster.on_health_check = broken_meanwhile
     assert entry_labels(FaultPhase, run_and_read(tmp_path / "record", cluster)) == []
@@ -185,7 +197,7 @@ def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
             return super().revert()
 
     cluster.fault = Breaks()
-    entries = run_and_read(tmp_path / "record", cluster)
+    entries = run_and_read(tmp_path / "record", cluster, replace(DRILL, settle_seconds=2.0))
     after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
     assert (after.when, after.holds, after.message) == (AFTER, False, "node w1 is not ready")
 
@@ -197,7 +209,7 @@ def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, fails:
     drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
 
     def interrupt() -> None:
-        assert cluster.fault.checked.wait(20)
+        assert cluster.fault.checked.wait(60)
         process.note_interrupt()
 
     threading.Thread(target=interrupt).start()
@@ -212,7 +224,7 @@ def test_prober_death_ends_drill_and_reverts_fault(tmp_path: Path) -> None:
     drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
 
     def die() -> None:
-        assert cluster.fault.checked.wait(20)
+        assert cluster.fault.checked.wait(60)
         cluster.prober_dead = True
 
     threading.Thread(target=die).start()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import socketserver
 import threading
 from contextlib import contextmanager
+from itertools import count
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -93,8 +95,8 @@ def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the timeout of the check."""
-    monkeypatch.setattr(reachability, "_CHECK_TIMEOUT", 0.5)
+    """Let the check time out after a number of attempts, however long they take."""
+    monkeypatch.setattr(reachability, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
     monkeypatch.setattr(reachability, "_PAUSE_SECONDS", 0.01)
 
 

@@ -94,6 +94,11 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
     return replace(default, **overrides)
 
 
+@pytest.fixture(autouse=True)
+def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.monitor.notify.notifier._PAUSE_SECONDS", 0.0)
+
+
 @pytest.fixture
 def server() -> Iterator[Sink]:
     with sink() as receiver:

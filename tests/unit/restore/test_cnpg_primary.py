@@ -96,7 +96,7 @@ def test_command_on_a_replaced_primary_is_aborted(api: FakeKube) -> None:
         until(lambda: api.requests > requests_before + 2)
         assert not running.was_cut.is_set()
         api.reachable, api.primary = True, "main-db-2"
-        assert running.was_cut.wait(10)
+        assert running.was_cut.wait(60)
 
 
 @pytest.mark.usefixtures("own_programs")
@@ -104,4 +104,4 @@ def test_command_is_aborted_when_drkit_stops(api: FakeKube) -> None:
     with current_primary(api).kube.execute("postgres", "main-db-1", "postgres", ["psql"]) as running:
         assert isinstance(running, FakeExecution)
         process.stop_all()
-        assert running.was_cut.wait(10)
+        assert running.was_cut.wait(60)

@@ -7,8 +7,6 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.operations import perform_operation
@@ -254,10 +252,11 @@ def test_cleanup_is_idempotent(memory: MemoryApi) -> None:
     assert "/api/v1/persistentvolumeclaims files" in after
 
 
-@given(st.integers(1, 30))
-def test_interrupted_cleanup_reaches_the_same_state(requests: int) -> None:
+def test_interrupted_cleanup_reaches_the_same_state() -> None:
+    operations = plan_cleanup(by_kind(*json.loads(json.dumps(OBJECTS))), SKIP_DB_CLAIM).operations
+    assert operations
     final_states = []
-    for stop_after in (None, requests):
+    for stop_after in range(len(operations) + 1):
         with memory_api() as memory:
             memory.resources = [
                 type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
@@ -266,14 +265,11 @@ def test_interrupted_cleanup_reaches_the_same_state(requests: int) -> None:
             for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
                 memory.objects[kind.path] = objects
             api = connect(memory.access)
-            if stop_after is not None:
-                for operation in plan_cleanup(by_kind(*json.loads(json.dumps(OBJECTS))), SKIP_DB_CLAIM).operations[
-                    :stop_after
-                ]:
-                    perform_operation(api, operation)
+            for operation in operations[:stop_after]:
+                perform_operation(api, operation)
             cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
             final_states.append(state(memory))
-    assert final_states[0] == final_states[1]
+        assert final_states[-1] == final_states[0], f"after {stop_after} operations"
 
 
 def test_resuming_restores_suspended_workloads(memory: MemoryApi) -> None:

@@ -46,7 +46,7 @@ def config(**more: Any) -> Config:
 
 
 def documents(text: str) -> list[dict[str, Any]]:
-    return [document for document in yaml.safe_load_all(text) if document]
+    return [document for document in yaml.load_all(text, yaml.CSafeLoader) if document]
 
 
 def objects(tree: KustomizeTree | Mapping[str, str]) -> Iterator[tuple[str, dict[str, Any]]]:

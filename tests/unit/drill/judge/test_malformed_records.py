@@ -61,7 +61,7 @@ def field_locations() -> list[tuple[int, tuple[str | int, ...]]]:
     return [*locations, *((line_by_type["begin"], ("predicted", PAGE, key)) for key in ("seconds", "error", "parts"))]
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150, deadline=None)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], max_examples=150)
 @given(st.sampled_from(field_locations()), st.sampled_from(HOSTILE_VALUES))
 def test_any_field_value_gives_safe_report_or_usage_error(
     tmp_path: Path, place: tuple[int, tuple[str | int, ...]], value: object

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from drkit.drill.probes.probe_client import ProbeClient
 
 
-WAIT_SECONDS = 30.0
+WAIT_SECONDS = 60.0
 TIMEOUT = 0.3
+"""For tests in which requests are meant to time out."""
 
 
 class ProbeRun:
@@ -42,7 +43,7 @@ class ProbeRun:
         while not condition():
             assert not self.errors, self.errors
             assert time.monotonic() < deadline, self.results()[-10:]
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.03)
 
     async def wait_for_outcome(self, outcome: str, count: int = 3) -> list[ProbeResult]:
         """Wait until every series has ``count`` new consecutive results with ``outcome``, and return them."""
@@ -71,7 +72,7 @@ async def run_probes(
     kinds: Mapping[str, ProbeClient],
     *,
     every: float = 0.03,
-    timeout: float = TIMEOUT,  # noqa: ASYNC109 - applies to each request
+    timeout: float = 20.0,  # noqa: ASYNC109 - applies to each request
     session: bool = True,
 ) -> AsyncIterator[ProbeRun]:
     """Run probes for the duration of the block.

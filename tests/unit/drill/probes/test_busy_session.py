@@ -30,15 +30,17 @@ class SlowEcho:
     """An echo server that delays each line.
 
     Attributes:
-        seconds: the delay.
+        seconds: the delay, or None to leave requests unanswered.
         max_in_flight: the highest number of concurrent requests seen on one connection.
     """
 
-    def __init__(self, seconds: float = LATENCY) -> None:
+    def __init__(self, seconds: float | None = LATENCY) -> None:
         self.seconds, self.max_in_flight = seconds, 0
 
     async def answer(self, _: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while line := await reader.readuntil(b"\n"):
+            if self.seconds is None:
+                continue
             await asyncio.sleep(self.seconds)
             waiting = bytes(reader._buffer)  # type: ignore[attr-defined]
             self.max_in_flight = max(self.max_in_flight, 1 + waiting.count(b"\n"))
@@ -85,7 +87,7 @@ def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
     async def scenario() -> None:
         async with (
             Target(slow.answer) as target,
-            run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": echo_client(target)}, every=EVERY) as probing,
         ):
             await probing.until(lambda: len(probing.results(session=True)) >= 8)
 
@@ -100,8 +102,7 @@ def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
     assert {result.outcome for result in results} == {OK}, "a queue would have failed all of them after a few"
     assert slow.max_in_flight == 1
     assert all(one.at <= other.sent for one, other in pairwise(results)), "none left before the one before it was done"
-    worst = max(result.at - result.sent for result in results)
-    assert max(result.at - result.due for result in results) < worst + EVERY, "no waiting is added up"
+    assert all(one.sent < other.due for one, other in pairwise(results)), "no waiting is added up"
     numbers = sorted([result.number for result in results] + [request.number for request in skipped])
     assert numbers == list(range(len(numbers))), "each question is accounted for"
     for skip in skipped:
@@ -132,7 +133,7 @@ def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
             run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probing,
         ):
             await probing.wait_for_outcome(OK, 10)
-            slow.seconds = 60.0
+            slow.seconds = None
             await probing.until(lambda: [result for result in probing.results(session=True) if result.outcome != OK])
             await probing.until(lambda: [result for result in probing.results(session=False) if result.outcome != OK])
             slow.seconds = 0.01
@@ -160,7 +161,7 @@ def test_skipped_write_does_not_count_as_attempted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with (
             Target(slowly) as target,
-            run_probes(path, {"p": write_client(target)}, every=0.05, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": write_client(target)}, every=0.05) as probing,
         ):
             await probing.wait_for_outcome(OK, 5)
 

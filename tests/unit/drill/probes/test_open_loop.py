@@ -13,7 +13,7 @@ from drkit.drill.probes.sql_clients import create_sql_write_client
 from drkit.drill.record import FAILED, OK, SkippedRequest, read_record
 from tests.unit.drill.probes import fake_servers
 from tests.unit.drill.probes.fake_servers import SILENT, Target
-from tests.unit.drill.probes.probe_runner import run_probes
+from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -72,7 +72,7 @@ def test_slow_target_does_not_delay_its_own_requests(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(slowly) as slow,
-            run_probes(tmp_path / "record", {"p": echo_client(slow)}, timeout=5.0, session=False) as probing,
+            run_probes(tmp_path / "record", {"p": echo_client(slow)}, session=False) as probing,
         ):
             await probing.wait_for_outcome(OK, 20)
         return probing.results()
@@ -90,7 +90,7 @@ def test_stalled_loop_sends_all_overdue_requests(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(fake_servers.echo) as target,
-            run_probes(tmp_path / "record", {"p": echo_client(target)}, timeout=5.0, session=False) as probing,
+            run_probes(tmp_path / "record", {"p": echo_client(target)}, session=False) as probing,
         ):
             await probing.wait_for_outcome(OK)
             time.sleep(0.5)  # noqa: ASYNC251 - blocks the loop on purpose
@@ -114,7 +114,7 @@ def test_closing_idle_http_connection_fails_no_request(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(once) as target,
-            run_probes(tmp_path / "record", {"p": http_client(target)}, timeout=5.0) as probing,
+            run_probes(tmp_path / "record", {"p": http_client(target)}) as probing,
         ):
             await probing.wait_for_outcome(OK, 10)
         return probing.results()
@@ -142,7 +142,7 @@ def test_closing_database_session_fails_one_request(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(fake_servers.postgresql) as target,
-            run_probes(tmp_path / "record", {"p": write_client(target)}, every=0.2, timeout=5.0) as probing,
+            run_probes(tmp_path / "record", {"p": write_client(target)}, every=0.2) as probing,
         ):
             await probing.wait_for_outcome(OK)
             await target.stop()
@@ -155,27 +155,25 @@ def test_closing_database_session_fails_one_request(tmp_path: Path) -> None:
 
 
 def test_late_response_is_not_matched_to_next_request(tmp_path: Path) -> None:
-    slow = [True]
+    """The server responds to a request only when the next one arrives, so any success is a mismatch."""
+    received: list[bytes] = []
 
-    async def numbered(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while True:
-            line = await reader.readuntil(b"\n")
-            if slow:
-                slow.clear()
-                await asyncio.sleep(0.5)
-            writer.write(line)
+    async def one_behind(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        previous = b""
+        while line := await reader.readline():
+            received.append(line)
+            writer.write(previous)
+            previous = line
 
-    async def scenario() -> tuple[list[ProbeResult], int]:
-        async with Target(numbered) as target, run_probes(tmp_path / "record", {"p": echo_client(target)}) as probing:
-            await probing.wait_for_outcome(OK)
-            before = target.connections
-            slow.append(True)
-            await probing.until(lambda: not slow)
-            await probing.wait_for_outcome(OK)
-        return probing.results(), before
+    async def scenario() -> list[ProbeResult]:
+        async with (
+            Target(one_behind) as target,
+            run_probes(tmp_path / "record", {"p": echo_client(target)}, timeout=TIMEOUT) as probing,
+        ):
+            await probing.until(lambda: received and len(probing.results(session=True)) >= 4)
+        return probing.results(session=True)
 
-    results, _ = asyncio.run(scenario())
-    assert {result.message for result in results} <= {"", "timeout"}
+    assert {(result.outcome, result.message) for result in asyncio.run(scenario())} == {(FAILED, "timeout")}
 
 
 def test_row_numbers_are_unique_and_contiguous_across_series(tmp_path: Path) -> None:
@@ -185,7 +183,9 @@ def test_row_numbers_are_unique_and_contiguous_across_series(tmp_path: Path) -> 
             Target(fake_servers.postgresql) as one,
             Target(fake_servers.postgresql) as two,
             run_probes(
-                tmp_path / "record", {"a": write_client(one), "page": echo_client(one), "b": write_client(two)}
+                tmp_path / "record",
+                {"a": write_client(one), "page": echo_client(one), "b": write_client(two)},
+                timeout=TIMEOUT,
             ) as probing,
         ):
             await probing.until(lambda: len(probing.results("b")) > 20)

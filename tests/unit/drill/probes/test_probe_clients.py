@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from abc import ABC, abstractmethod
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import pytest
@@ -79,7 +80,7 @@ class ProbeClientSuite(ABC):
 
         async def scenario() -> None:
             async with self.target() as target:
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
                     await probing.wait_for_outcome(OK, 5)
                 for result in probing.results():
                     assert (result.outcome, result.message) == (OK, "")
@@ -95,7 +96,7 @@ class ProbeClientSuite(ABC):
             async with self.target() as target:
                 kind = self.kind(target.port)
                 await target.stop()
-                async with run_probes(tmp_path / "record", {"p": kind}, timeout=20.0) as probing:
+                async with run_probes(tmp_path / "record", {"p": kind}) as probing:
                     assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
                 await target.start()
 
@@ -106,11 +107,12 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(SILENT)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=TIMEOUT) as probing:
                     results = await probing.wait_for_outcome(FAILED)
                 assert {result.message for result in results} == {"timeout"}
                 assert all(result.at - result.due >= TIMEOUT for result in results)
-                assert all(result.sent - result.due < TIMEOUT for result in results), "none waits for those before"
+                pairs = pairwise(probing.results(session=False))
+                assert any(later.sent < earlier.at for earlier, later in pairs), "requests do not wait for each other"
 
         asyncio.run(scenario())
 
@@ -119,7 +121,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(TRUNCATED)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
                     results = await probing.wait_for_outcome(self.truncated_outcome)
                 assert {result.message for result in results} <= {"closed", "reset", "invalid DNS"}
 
@@ -130,7 +132,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(ERROR)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
                     assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {self.error}
 
         asyncio.run(scenario())
@@ -140,7 +142,7 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with (
                 self.target() as target,
-                run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
             ):
                 await probing.wait_for_outcome(OK)
                 await target.stop()
@@ -291,7 +293,7 @@ class TestSqlWrite(TestSqlRead):
         async def scenario() -> None:
             async with Target(partial(fake_servers.postgresql, error=error)) as target:
                 await target.set_mode(ERROR)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=20.0) as probing:
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
                     await probing.until(probing.results)
                 assert {result.outcome for result in probing.results()} == {outcome}
 

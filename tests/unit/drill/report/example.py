@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from drkit.drill import record
@@ -171,6 +172,7 @@ _PARTS = {
 }
 
 
+@cache
 def kept() -> Verdict:
     """Return a verdict with all windows met and no lost writes."""
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))

@@ -32,7 +32,7 @@ NODES = resource("nodes", "Node", namespaced=False)
 PODS = resource("pods", "Pod")
 SLICES = resource("endpointslices", "EndpointSlice", "discovery.k8s.io")
 CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")
-WAIT_SECONDS = 20.0
+WAIT_SECONDS = 60.0
 
 
 def add_watched_kinds(api: MemoryApi) -> MemoryApi:
