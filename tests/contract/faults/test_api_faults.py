@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -199,7 +200,11 @@ def test_existing_cordon_is_preserved(api: MemoryApi, means: FaultContext) -> No
 def test_eviction_blocked_by_budget_is_retried_and_reported(
     api: MemoryApi, means: FaultContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 0.2)
+    def count_attempts() -> int:
+        return sum("pods/a/eviction" in request for request in api.requests)
+
+    monkeypatch.setattr(api_faults, "time", SimpleNamespace(monotonic=count_attempts))  # one second per attempt
+    monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 3)
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     fault = factory.create_fault(DRAIN, means)

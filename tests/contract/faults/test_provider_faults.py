@@ -216,10 +216,11 @@ class TestPowerOff(ProviderFaultSuite):
         """The status is "running" until the action ends. Trusting it would leave the server off."""
         fault = make()
         fault.arm(LONG)
-        api.project.injected.seconds = 1.0
+        api.project.injected.seconds = 3.0
         impatient = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=0.1, pause=0.005)
         with pytest.raises(ProviderFailed, match="is still running"):
             impatient.power_off(TARGET_NODE)
+        api.project.injected.seconds = 0.0
         assert not is_off(api)
         assert "is powered on again" in fault.revert()
         assert not is_off(api)

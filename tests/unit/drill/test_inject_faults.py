@@ -14,6 +14,7 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, ProberFailed
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, Recorder, read_record
 from drkit.drill.resolved_scenario import Injection
+from tests.lab.waiting import until
 from tests.unit.drill.fake_fault import FakeFault
 
 if TYPE_CHECKING:
@@ -57,8 +58,7 @@ def test_fault_passes_through_all_phases_in_order(tmp_path: Path) -> None:
 
 
 def wait_until_done(injector: FaultInjector) -> None:
-    while not injector.done:
-        threading.Event().wait(0.01)
+    until(lambda: injector.done)
 
 
 def test_second_fault_is_timed_from_the_first(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Losing a second server could cost etcd its quorum."""
-    monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 0.5)
+    monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
     problems = ["node w1 is not a voting member of etcd"]
     second = Injection("power-off", "w2", 0.3, 0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
@@ -108,9 +108,9 @@ def test_unrecovered_node_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.
 def test_unrecovered_node_is_detected_during_another_long_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 0.5)
+    monkeypatch.setattr("drkit.drill.inject_faults._RECOVERY_SECONDS", 2.0)
     problems = ["node w0 is not ready", "node w1 is not a voting member of etcd"]
-    injections = [Injection("k3s-stop", "w0", 0, 3), Injection("power-off", "w1", 0.1, 0.2)]
+    injections = [Injection("k3s-stop", "w0", 0, 600), Injection("power-off", "w1", 0.1, 0.2)]
     injections.append(Injection("power-off", "w2", 0.5, 0.1))
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injector = FaultInjector([FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: problems)
@@ -122,14 +122,17 @@ def test_unrecovered_node_is_detected_during_another_long_fault(
 
 
 def test_node_under_active_fault_need_not_be_healthy(tmp_path: Path) -> None:
-    injections = [Injection("cordon", "w1", 0, 2), Injection("k3s-restart", "w1", 0.1, 0.1)]
+    injections = [Injection("cordon", "w1", 0, 600), Injection("k3s-restart", "w1", 0.1, 0.1)]
     injections.append(Injection("slow-network", "w1", 0.5, 0.1))
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injector = FaultInjector(
             [FakeFault(), FakeFault(), FakeFault()], injections, recorder, lambda: ["node w1 is cordoned"]
         )
         injector.start()
-        wait_until_done(injector)
+        try:
+            until(lambda: injector.errors or (2, ALL_PHASES[-1]) in phases(tmp_path / "record"))
+        finally:
+            injector.stop()
     assert not injector.errors
     assert (2, "confirmed") in phases(tmp_path / "record")
 

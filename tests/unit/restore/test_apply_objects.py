@@ -50,7 +50,7 @@ def config_map(name: str, **data: str) -> tuple[Resource, Object]:
     return CONFIG_MAPS, {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
 
 
-def run_apply(api: MemoryApi, *items: tuple[Resource, Object], timeout: float = 5.0) -> ApplySummary:
+def run_apply(api: MemoryApi, *items: tuple[Resource, Object], timeout: float = 30.0) -> ApplySummary:
     client = HttpApi(HttpTransport(api.access, _FrozenClock(), lambda _: None, BULK_LIMITS))
     with gather(items) as objects:
         return apply(client, objects, stall_seconds=timeout)

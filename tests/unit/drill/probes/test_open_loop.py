@@ -56,7 +56,8 @@ def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:
     results = asyncio.run(scenario())
     first_end = min(result.at for result in results if result.probe == "bad")
     before = [result for result in results if result.at < first_end]
-    assert len(before) > 30, "of two series, of about fifty each"
+    first_sent = min(result.sent for result in results if result.probe == "bad")
+    assert {result.session for result in before if result.sent > first_sent + 0.1} == {False, True}
     assert {result.outcome for result in before} == {OK}
     assert {result.outcome for result in results if result.probe == "bad"} == {FAILED}
 

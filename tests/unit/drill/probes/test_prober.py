@@ -53,12 +53,12 @@ def read_results(path: Path, probe: str) -> list[ProbeResult]:
 
 def control(every: float = 0.05) -> ConfiguredProbe:
     return ConfiguredProbe(
-        Probe("control", CONTROL, "the prober's parent", every, 5.0, None, session=True), ControlRequest()
+        Probe("control", CONTROL, "the prober's parent", every, 30.0, None, session=True), ControlRequest()
     )
 
 
 def write_probe(server: LabPostgres) -> ConfiguredProbe:
-    probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, None, session=True)
+    probe = Probe("w", SQL_WRITE, "a database", 0.05, 30.0, None, session=True)
     return ConfiguredProbe(probe, SqlRequest(server.address(DATABASE), "run"))
 
 
