@@ -141,8 +141,8 @@ def restore(
     if table or new_name or where:
         table_request = TableRequest(table=table, new_name=new_name, where=where)
         check_table_options(request, table_request, has_other_action=any((into, plan, resume, destroy, reap)))
-        planner = RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm).create_planner(request)
-        run_table_restore(planner, request, table_request, to=to, as_json=as_json)
+        with RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm).open_backups(request) as planner:
+            run_table_restore(planner, request, table_request, to=to, as_json=as_json)
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
     if reap:

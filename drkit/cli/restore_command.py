@@ -65,9 +65,16 @@ class RestoreCommand:
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
+        with self.open_backups(request) as planning:
+            self._extract(request, planning, into)
+
+    @contextmanager
+    def open_backups(self, request: RestoreRequest) -> Iterator[RestorePlanner]:
+        """Yield a planner that knows the dumps, and the databases that were recovered from their WAL."""
         planning = self.create_planner(request)
         with self._recovered(request, planning):
-            self._extract(request, planning, into)
+            planning.vaults = self._vaults
+            yield planning
 
     def _extract(self, request: RestoreRequest, planning: RestorePlanner, into: Path) -> None:
         selected = select_sources(request, planning.catalog, request.only, expected_sources_if_any(self._setup.config))

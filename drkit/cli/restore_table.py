@@ -73,7 +73,7 @@ def run_table_restore(
 
 
 def _find_destination(config: Config, source: SourceEntry, to: str) -> RestoreDestination:
-    if not to and "instance" in source.details and (api := connect_cluster(config.cluster)):
+    if not to and source.name.count("/") > 2 and (api := connect_cluster(config.cluster)):  # noqa: PLR2004 - see below
         _, namespace, cluster, database = source.name.split("/", 3)
         return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION)
     entries = get_target(config, to).databases if to else config.databases

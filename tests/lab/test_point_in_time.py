@@ -157,6 +157,8 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         shop.write("bad")
         site.run("restore", "--to", "spare", "--at", good.isoformat())
         assert shop.restored() == ["good"]
+        site.run("restore", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat())
+        assert shop.sql("select array_agg(note) from back") == ["good"]
         shop.write("last")
         lsn = shop.sql("select pg_current_wal_lsn()::text")
         until(lambda: shop.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots"), every=0.2)
