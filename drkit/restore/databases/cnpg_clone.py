@@ -46,10 +46,12 @@ _POSTGRES_ID = 26
 _SERVER = """until [ -e /controller/complete ]; do sleep 0.5; done
 cd /controller && mkdir -p run && chmod 700 data || exit
 printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
-exec postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
+postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
   --hba_file=/controller/hba --autovacuum=off --max_logical_replication_workers=0 --max_prepared_transactions=200 \\
   --ssl=on --ssl_cert_file=/tls/tls.crt --ssl_key_file=/tls/tls.key --ssl_ca_file=/tls/ca.crt
+exit $?
 """
+"""The shell stays PID 1. PostgreSQL would take each killed orphan of a ``pods/exec`` for a crashed backend."""
 _UPLOAD = """[ "$(uname -m)" = {architecture} ] || {{ echo "the node has another architecture" >&2; exit 1; }}
 cd /controller && mkdir data && head -c {size} | tar -xiC data && touch complete || exit
 for second in $(seq 300); do pg_isready -qh /controller/run && exit; sleep 1; done; exit 1"""
