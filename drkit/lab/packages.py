@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,7 +47,31 @@ def ensure_kubernetes() -> dict[str, Path]:
 
 def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
     """Return self-contained programs from conda-forge packages, cached as ``name``."""
-    return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch))
+    return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch, scratch / "prefix"))
+
+
+def conda_environment(name: str, specs: Sequence[str]) -> Path:
+    """Return the prefix of conda-forge packages that need their libraries and cannot be moved."""
+    return _install_once(name, partial(_download_conda, name, specs))
+
+
+def debian_tree(name: str, packages: Sequence[str], suite: str) -> Path:
+    """Return a directory with the files of Debian packages, without their dependencies."""
+    return _install_once(name, partial(_unpack_debian, packages, suite))
+
+
+def _install_once(name: str, unpack: Callable[[Path, Path], object]) -> Path:
+    prefix = cache_dir() / "packages" / name / "prefix"
+
+    def install(scratch: Path) -> Path:
+        shutil.rmtree(prefix, ignore_errors=True)  # left over from an interrupted run
+        prefix.parent.mkdir(exist_ok=True)
+        unpack(scratch, prefix)
+        (scratch / "complete").touch()
+        return scratch
+
+    _download_once(name, ["complete"], install)
+    return prefix
 
 
 def install_postgresql(directory: Path) -> Path:
@@ -102,7 +127,7 @@ def _download_once(name: str, programs: Sequence[str], download: Callable[[Path]
     return paths
 
 
-def _download_conda(name: str, specs: Sequence[str], scratch: Path) -> Path:
+def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path) -> Path:
     try:
         import rattler  # noqa: PLC0415 - part of the extra "lab", and needed only once
     except ModuleNotFoundError as error:
@@ -118,7 +143,7 @@ def _download_conda(name: str, specs: Sequence[str], scratch: Path) -> Path:
             virtual_packages=rattler.VirtualPackage.detect(),
         )
         await rattler.install(
-            records, scratch / "prefix", cache_dir=scratch / "cache", execute_link_scripts=False, show_progress=False
+            records, prefix, cache_dir=scratch / "cache", execute_link_scripts=False, show_progress=False
         )
 
     try:
@@ -128,13 +153,18 @@ def _download_conda(name: str, specs: Sequence[str], scratch: Path) -> Path:
             f"cannot download {name} from conda-forge: {error}",
             "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",
         ) from error
-    return scratch / "prefix/bin"
+    return prefix / "bin"
 
 
 def _download_etcd(scratch: Path) -> Path:
-    """Run apt with its own state, so that it verifies a package of the lab's suite and leaves the system alone."""
+    _unpack_debian([f"etcd-server={ETCD_VERSION}-*"], DEBIAN_SUITE, scratch, scratch / "root")
+    return scratch / "root/usr/bin"
+
+
+def _unpack_debian(packages: Sequence[str], suite: str, scratch: Path, root: Path) -> None:
+    """Run apt with its own state, so that it verifies the suite's packages and leaves the system alone."""
     sources = scratch / "sources.list"
-    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {DEBIAN_SUITE} main\n", encoding="utf-8")
+    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {suite} main\n", encoding="utf-8")
     (scratch / "lists/partial").mkdir(parents=True)
     options = {
         "Dir::Etc::SourceList": sources,
@@ -144,18 +174,18 @@ def _download_etcd(scratch: Path) -> Path:
         "Acquire::Languages": "none",
     }
     apt = ["env", f"--chdir={scratch}", "apt-get", *(f"--option={name}={value}" for name, value in options.items())]
-    _run_for_etcd([*apt, "update", "--error-on=any"])
-    _run_for_etcd([*apt, "download", f"etcd-server={ETCD_VERSION}-*"])
-    (package,) = scratch.glob("*.deb")
-    _run_for_etcd(["dpkg-deb", "--extract", str(package), str(scratch / "root")])
-    return scratch / "root/usr/bin"
+    label = f"{', '.join(packages)} from Debian {suite}"
+    _run_for_download([*apt, "update", "--error-on=any"], label)
+    _run_for_download([*apt, "download", *packages], label)
+    for package in scratch.glob("*.deb"):
+        _run_for_download(["dpkg-deb", "--extract", str(package), str(root)], label)
 
 
-def _run_for_etcd(argv: list[str]) -> None:
+def _run_for_download(argv: list[str], label: str) -> None:
     proxies = {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
     result = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
     if result.status != 0:
         raise PreflightFailed(
-            f"cannot download etcd {ETCD_VERSION} from Debian {DEBIAN_SUITE}: {process.tail(result.stderr)}",
+            f"cannot download {label}: {process.tail(result.stderr)}",
             "check that apt-get update works and that debian-archive-keyring is up to date",
         )
