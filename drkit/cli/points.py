@@ -1,4 +1,4 @@
-"""``drkit points``: list, show, diff, accept, drop."""
+"""``drkit points``: list, show, files, diff, accept, drop."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_points
+from drkit.cli.point_files import files
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ def add_to(app: typer.Typer) -> None:
     group.callback(invoke_without_command=True)(points)
     group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
     group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
+    group.command("files", epilog=exit_codes_help(*_EXIT_CODES, 13))(files)
     group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
     group.command("accept", epilog=exit_codes_help(*_EXIT_CODES))(accept)
     group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)

@@ -53,6 +53,14 @@ def restore(
             help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated.",
         ),
     ] = None,
+    path: Annotated[
+        list[str] | None,
+        typer.Option("--path", help="Restore only this file or directory of the selected volume; may be repeated."),
+    ] = None,
+    volumes: Annotated[
+        str,
+        typer.Option(metavar="backup|existing", help="Which data wins if a volume or file still exists."),
+    ] = "",
     namespace: Annotated[
         list[str] | None,
         typer.Option("--namespace", metavar="OLD=NEW", help="Rename a namespace; may be repeated."),
@@ -120,6 +128,7 @@ def restore(
     from drkit.cli.restore_table import check_table_options, run_table_restore
     from drkit.common.config.loader import find_config, load_config
     from drkit.restore.databases.single_table import TableRequest
+    from drkit.points.volume_files import parse_paths
     from drkit.restore.request import RestoreRequest
 
     request = RestoreRequest(
@@ -129,6 +138,8 @@ def restore(
         point=point,
         at=restore_options.parse_restore_time(at),
         only=tuple(only or ()),
+        paths=parse_paths(path or ()),
+        volumes=volumes,
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),
         mode=mode,

@@ -10,7 +10,7 @@ import typer
 
 from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
-from drkit.cli.restore_options import confirm_destroy, confirm_takeover
+from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
@@ -89,7 +89,7 @@ class RestoreCommand:
 
             for warning in (*selected.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected.chosen)):
                 warn(warning)
-            paths = extract_sources(into, sources, self._vaults, progress, warn)
+            paths = extract_sources(into, sources, self._vaults, progress, warn, volume_paths=request.paths)
         if self._as_json:
             show_json({"files": [str(path) for path in paths], "warnings": warnings})
         else:
@@ -192,6 +192,7 @@ class RestoreCommand:
             self._require_no_unfinished_restore(plan)
             if not request.accept_data_loss:
                 _require_volume_backups(plan)
+        confirm_overwrite(self._setup.config, plan, given=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
             confirm_takeover(self._setup.config, request, given=self._confirm)
             self._confirm = self._setup.config.cluster.name
@@ -218,7 +219,7 @@ class RestoreCommand:
     def _check_options(self, request: RestoreRequest) -> None:
         if self._target().databases_only and request.has_cluster_options:
             raise UsageError(
-                "--mode, --namespace, --replace, --old-is-dead, --switch-off, --rehearsal:"
+                "--mode, --namespace, --replace, --old-is-dead, --switch-off, --volumes, --rehearsal:"
                 f" {self._to} has only databases, so these options do not apply"
             )
         if request.replace and not self._target().creates_servers:

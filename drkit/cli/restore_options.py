@@ -13,7 +13,9 @@ from drkit.common.config.time_formats import parse_duration
 from drkit.common.errors import DrkitError, TargetNotEmpty, UsageError
 from drkit.providers import factory
 from drkit.restore import old_cluster, teardown
-from drkit.restore.request import LATEST, RestoreRequest
+from drkit.restore.plan.cluster_plan import LOAD_DUMP, MERGE_FILES
+from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from drkit.common.progress import Reporter
     from drkit.points.point import Point
     from drkit.restore.engine.journal import RestoreHistory
+    from drkit.restore.engine.step_graph import RestorePlan
 
 
 _MIN_LIFETIME_SECONDS = 60.0
@@ -43,6 +46,11 @@ def reject_conflicts(
         "--resume continues the interrupted plan; omit the options that would change it": resume and changes_plan,
         "--into only extracts archives; omit the cluster options": into and for_cluster,
         "--destroy can only be combined with --to and --confirm": destroy and restores,
+        f"--volumes {request.volumes}: expected backup or existing": request.volumes
+        not in {"", FROM_BACKUP, KEEP_EXISTING},
+        "--rehearsal never uses the live cluster's volumes; omit --volumes": bool(request.expires and request.volumes),
+        "--path needs exactly one volume: --only volumes/NAMESPACE/CLAIM": bool(request.paths)
+        and not re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only)),
         "--old-is-dead and --switch-off cannot be combined": request.old_is_dead and request.switch_off,
         f"--mode {request.mode}: expected etcd or manifests": request.mode not in {"", "etcd", "manifests"},
     }
@@ -111,6 +119,16 @@ def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
     except DrkitError as error:
         progress.warn(f"could not check whether these servers have been backed up: {error.message}")
         return ()
+
+
+def confirm_overwrite(config: Config, plan: RestorePlan, *, given: str) -> None:
+    """Require the cluster's name before files or databases that may be newer than the backup are overwritten."""
+    from_backup = plan.request.volumes == FROM_BACKUP
+    overwrites = {MERGE_FILES: from_backup, LOAD_DUMP: from_backup or plan.mode == PARTIAL}
+    sources = [step.details.source for step in plan.steps if overwrites.get(step.action)]
+    if sources and not plan.request.expires:
+        consequence = f"the backup of {', '.join(sources)} overwrites the current data on {plan.target}"
+        require_cluster_name(config.cluster.name, given=given, consequence=consequence)
 
 
 def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> None:

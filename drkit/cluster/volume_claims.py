@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
+from drkit.cluster.kube import fields
 from drkit.common.errors import SourceFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from drkit.cluster.kube.api import Object
     from drkit.common.config.sections import VolumeSelector
@@ -24,7 +25,7 @@ Claim = tuple[str, str]
 
 @dataclass(frozen=True)
 class VolumePath:
-    """The location of a volume: a node's hostname label and an absolute path."""
+    """The location of a volume: a node's hostname label (empty if it names no single node) and an absolute path."""
 
     node: str
     path: str
@@ -57,11 +58,11 @@ def claim_key(claim: Object) -> Claim:
     return claim["metadata"].get("namespace", ""), claim["metadata"]["name"]
 
 
-def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Object]) -> VolumePath:
-    """Return the node and path of a claim's volume.
+def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping[str, Object]) -> VolumePath | None:
+    """Return the node and path of a claim's local volume, or None for a volume that the kubelet mounts.
 
     Raises:
-        SourceFailed: the claim is missing or unbound, or its volume is not local to one node.
+        SourceFailed: the claim is missing or unbound, or its volume is a block device.
     """
     label = "/".join(claim)
     if claim not in claims:
@@ -77,14 +78,16 @@ def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping
     spec = volume.get("spec") or {}
     path = str((spec.get("local") or spec.get("hostPath") or {}).get("path") or "")
     hosts = _affinity_hosts(spec)
-    if not path or len(hosts) != 1:
+    if spec.get("volumeMode") == "Block":
         raise SourceFailed(
-            f"the volume of {label} is not local to one node, as local-path volumes are",
-            "remove it from `volumes` and back it up with its storage system",
+            f"the volume of {label} is a raw block device, which has no files",
+            "remove it from `volumes`, and dump it with the application's own tool under `command_sources`",
         )
+    if not path or ("local" in spec and path.startswith("/dev/") and not path.startswith("/dev/shm/")):  # noqa: S108
+        return None
     if not path.startswith("/") or path == "/" or {"", ".", ".."} & set(path.strip("/").split("/")):
         raise SourceFailed(f"the volume of {label} has the invalid path {path!r}")
-    return VolumePath(hosts[0], path.rstrip("/"))
+    return VolumePath(hosts[0] if len(hosts) == 1 else "", path.rstrip("/"))
 
 
 def is_bound(claim: Object, volume: Object) -> bool:
@@ -143,8 +146,10 @@ def find_uncovered_volumes(
     users = _users_by_claim(pods)
     templates = [_claim_prefixes(stateful_set) for stateful_set in stateful_sets]
     result = []
+    existing = set()
     for claim in claims:
-        spec, key = claim.get("spec") or {}, _key(claim)
+        spec, key = claim.get("spec") or {}, claim_key(claim)
+        existing.add(key)
         label = (claim["metadata"].get("labels") or {}).get(CLUSTER_LABEL)
         if (label and (covered is None or PostgresCluster(key[0], label) in covered)) or not spec.get("volumeName"):
             continue
@@ -154,15 +159,10 @@ def find_uncovered_volumes(
             owner for owner, namespace, prefixes in templates if _matches_template(key, namespace, prefixes)
         }
         result.append(_build_volume(key, claim, spec, used_by))
-    existing = {(volume.namespace, volume.claim) for volume in result} | {_key(claim) for claim in claims}
     released = [volume for volume in volumes if (volume.get("status") or {}).get("phase") == "Released"]
     orphaned = [(claimed, volume) for volume in released if (claimed := _claim_ref(volume)) and claimed not in existing]
     result += [_build_volume(claimed, volume, volume["spec"], ()) for claimed, volume in orphaned]
     return sorted(result)
-
-
-def _key(obj: Object) -> Claim:
-    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
 
 
 def _build_volume(key: Claim, obj: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> UncoveredVolume:
@@ -182,20 +182,66 @@ def _users_by_claim(pods: Iterable[Object]) -> dict[Claim, set[str]]:
     """Return the controllers, or standalone pods, that mount each claim."""
     users: dict[Claim, set[str]] = {}
     for pod in pods:
-        namespace, name = _key(pod)
+        namespace, name = claim_key(pod)
         owner = next((ref for ref in pod["metadata"].get("ownerReferences") or [] if ref.get("controller")), None)
         user = f"{owner['kind']}/{owner['name']}" if owner else f"Pod/{name}"
-        for volume in (pod.get("spec") or {}).get("volumes") or []:
-            claim = volume.get("persistentVolumeClaim")
-            mounted = claim["claimName"] if claim else f"{name}-{volume['name']}" if "ephemeral" in volume else None
-            if mounted:
-                users.setdefault((namespace, mounted), set()).add(user)
+        for claim in pod_claims(pod).values():
+            users.setdefault((namespace, claim), set()).add(user)
     return users
+
+
+def pod_claims(pod: Object) -> dict[str, str]:
+    """Return the claim name for each of a pod's volumes that has one."""
+    claims = {}
+    for volume in fields.items(pod, "spec", "volumes"):
+        if name := fields.text(volume, "persistentVolumeClaim", "claimName"):
+            claims[volume.get("name", name)] = name
+        elif "ephemeral" in volume:
+            claims[volume["name"]] = f"{fields.name(pod)}-{volume['name']}"
+    return claims
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkVolume:
+    """A bound PersistentVolume that is not a directory of one node, as the topology records it.
+
+    Attributes:
+        claim: ``NAMESPACE/NAME``.
+        driver: the CSI driver; empty for a built-in type such as NFS.
+        handle: the volume's id in its storage system.
+        dynamic: a provisioner created it, and can create a replacement.
+        cnpg: the CloudNativePG cluster (``NAMESPACE/NAME``) that it belongs to, if any.
+    """
+
+    name: str
+    claim: str
+    driver: str = ""
+    handle: str = ""
+    dynamic: bool = True
+    cnpg: str = ""
+
+
+def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) -> Iterator[NetworkVolume]:
+    """Yield the volumes in use that may outlive the nodes."""
+    by_name = {fields.name(volume): volume for volume in volumes}
+    for claim in claims:
+        volume = by_name.get(fields.text(claim, "spec", "volumeName"))
+        if volume is None or not is_bound(claim, volume) or volume["spec"].keys() & {"local", "hostPath"}:
+            continue
+        cluster = fields.labels(claim).get(CLUSTER_LABEL)
+        yield NetworkVolume(
+            name=fields.name(volume),
+            claim="/".join(claim_key(claim)),
+            driver=fields.text(volume, "spec", "csi", "driver"),
+            handle=fields.text(volume, "spec", "csi", "volumeHandle") or fields.name(volume),
+            dynamic="pv.kubernetes.io/provisioned-by" in fields.mapping(volume, "metadata", "annotations"),
+            cnpg=f"{fields.namespace(claim)}/{cluster}" if cluster else "",
+        )
 
 
 def _claim_prefixes(stateful_set: Object) -> tuple[str, str, tuple[str, ...]]:
     """Return a StatefulSet's display name, its namespace, and the name prefixes of its claims."""
-    namespace, name = _key(stateful_set)
+    namespace, name = claim_key(stateful_set)
     templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
     return f"StatefulSet/{name}", namespace, tuple(f"{item['metadata']['name']}-{name}-" for item in templates)
 

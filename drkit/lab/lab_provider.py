@@ -158,6 +158,9 @@ class LabProvider:
                 statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
             )
 
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        """Do nothing: this provider has no volumes."""
+
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with self._lab() as lab:
             old_containers = self._old_containers(lab, desired).values()

@@ -68,6 +68,8 @@ def _diff_source(old: SourceEntry, new: SourceEntry) -> list[PointDifference]:
         for table, checksum in _checksums(old).items()
         if _checksums(new).get(table, checksum) != checksum
     ]
+    if new.kind == "command":
+        changes += diff_mappings(name, "table", old.details.get("counts", {}), new.details.get("counts", {}))
     changes += _diff_files(old, new)
     changes += diff_mappings(name, "sequence", _last_values(old), _last_values(new))
     changes += diff_mappings(name, "extension", _extensions(old), _extensions(new))
@@ -95,7 +97,7 @@ def _scalar_values(source: SourceEntry) -> dict[str, Any]:
         "PostgreSQL": versions.get("postgresql"),
         "Kubernetes": versions.get("kubernetes"),
         "k3s": versions.get("k3s"),
-        "bytes": source.size if source.kind == "database" else None,
+        "bytes": source.size if source.kind in {"database", "command"} else None,
         "digest" if source.kind == "volumes" else "statements": source.details.get("digest"),
     }
     return {name: value for name, value in values.items() if value is not None}

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 DISCOVERED_KINDS = frozenset({"database", "globals"})
 """The kinds of database sources, which can appear and disappear without a configuration change."""
 
-REMOVABLE_KINDS = DISCOVERED_KINDS | {"server-files", "volumes"}
+REMOVABLE_KINDS = DISCOVERED_KINDS | {"server-files", "volumes", "command"}
 
 
 def compare_source_names(
@@ -91,7 +91,7 @@ def expected_sources(config: Config) -> ExpectedSources:
     if config.cluster.kubeconfig is not None or config.cluster.servers:
         names |= {"datastore", "topology"}
     if config.cluster.kubeconfig is not None:
-        names.add("manifests")
+        names |= {"manifests", *(entry.source for entry in config.command_sources)}
     servers = (
         f"database/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}" for entry in config.databases
     )
@@ -114,10 +114,8 @@ def is_removed(name: str, kind: str, points: Sequence[Point], expected: Expected
             continue  # it covers one configured server and says nothing about others
         sources = point.summary.sources
         # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
-        sought_volumes = kind == "volumes" and any(source.kind == "topology" for source in sources)
-        if sought_volumes or any(
-            source.kind in related_kinds and belongs_to(source.name, server) for source in sources
-        ):
+        sought = kind in {"volumes", "command"} and any(source.kind == "topology" for source in sources)
+        if sought or any(source.kind in related_kinds and belongs_to(source.name, server) for source in sources):
             # A failed manifests source means that the API was down, so discovery proves nothing.
             failed = [source.name for source in sources if source.status != OK and source.kind in discovery_kinds]
             unknown = any(parent == "manifests" or belongs_to(name, parent) for parent in failed)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 Counts = dict[str, dict[str, int]]
 """The content of a source by unit and item: ``{"rows": {"public.orders": 900}}``. The item ``""`` is the source."""
 
-KINDS = frozenset({"database", "volumes", "manifests"})
+KINDS = frozenset({"database", "volumes", "command", "manifests"})
 """The kinds of sources whose content is compared."""
 KEY_PREFIX = "shrinkage/"
 _TRANSIENT_OBJECTS = frozenset({"core/pods", "batch/jobs"})
@@ -53,6 +53,8 @@ def measure_content(source: SourceEntry) -> Counts:
             "large objects": {"": fingerprint.get("large_objects", 0)},
             "bytes": {"": source.size},
         }
+    if source.kind == "command":
+        return {details.get("unit", "rows"): details.get("counts", {}), "bytes": {"": source.size}}
     if source.kind == "volumes":
         return {unit: {"": details.get(unit, 0)} for unit in ("files", "bytes")}
     kinds = details.get("kinds", {})

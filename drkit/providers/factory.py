@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from drkit.common.config import secrets
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, ProviderFailed
+from drkit.common.progress import PlainReporter
 from drkit.providers.hetzner import project
 from drkit.providers.ssh_provider import SshProvider
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.providers.power_control import PowerControl, PowerControlSpec
-    from drkit.providers.provider import Provider
+    from drkit.providers.provider import Provider, ProviderVolume
 
 _LAB = "drkit.lab.lab_provider"
 """Loaded by name like a plug-in: the lab is an optional extra that builds on all other packages."""
@@ -40,6 +41,13 @@ def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
         case _:
             machines = [*target.servers, *target.agents]
             return SshProvider({machine.name: machine.address for machine in machines if isinstance(machine, Server)})
+
+
+def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]:
+    """Return the volumes in the Hetzner project of the target ``name``, by CSI volume handle."""
+    from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
+
+    return HetznerProvider(hetzner_token(config, name), project.cloud_endpoint(), PlainReporter()).list_volumes()
 
 
 def hetzner_token(config: Config, name: str) -> str:

@@ -110,6 +110,14 @@ class DnsChange:
     after: DnsRecordSet
 
 
+@dataclass(frozen=True, kw_only=True)
+class ProviderVolume:
+    """A block storage volume, and the id of the server that it is attached to."""
+
+    location: str
+    server: int | None
+
+
 class Provider(Protocol):
     """A source of servers and related resources for a restore.
 
@@ -160,6 +168,10 @@ class Provider(Protocol):
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         """Return the status of each server of the old cluster. Changes nothing."""
+        ...
+
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        """Make the cluster's volumes available to the new servers alone, or raise ``PreflightFailed``."""
         ...
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:

@@ -72,6 +72,9 @@ class SshProvider:
         """Report every old server as possibly running, because its state is unknown."""
         return tuple(OldServerStatus(server.name, off=False) for server in desired.old_servers)
 
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        """Do nothing: this provider has no volumes."""
+
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         """Report the status only. This provider cannot power servers off."""
         return self.old_server_statuses(desired)

@@ -31,7 +31,8 @@ from drkit.restore.servers.infrastructure import load_infrastructure
 from drkit.restore.servers.provision import ProvisionSteps
 from drkit.restore.servers.server_access import TargetMachines
 from drkit.restore.traffic_cutover import CutoverSteps
-from drkit.restore.volume_steps import VolumeSteps
+from drkit.restore.volumes.command_steps import CommandSteps
+from drkit.restore.volumes.volume_steps import VolumeSteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -78,6 +79,7 @@ class ClusterRestore:
                 **NodeSteps(context, machines, setups, admin_api).actions(),
                 **ObjectSteps(context, machines, backup, admin_api).actions(),
                 **PodDatabaseSteps(context, admin_api).actions(),
+                **CommandSteps(context, admin_api).actions(),
                 **VolumeSteps(context, machines, admin_api).actions(),
             }
             yield report_image_pulls(actions, plan, admin_api.diagnostic_api)

@@ -7,17 +7,20 @@ import functools
 import os
 import posixpath
 import shutil
+import stat
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.cluster.manifests import read_export
+from drkit.cluster.nodes.connect import LocalNode
 from drkit.common import state, tar
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType
 from drkit.points import archive_names, partial_manifests
 from drkit.points.archive_reader import open_checked, stream_archive
 from drkit.points.point import SourceCopies
+from drkit.points.volume_files import ArchiveSubset, read_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -32,6 +35,11 @@ _BLOCK_BYTES = 256 * 1024
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW_FILE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _OWNER_BITS = 0o700
+_UNPACK_VOLUME = """set -e; umask 077; cd "$1"; shift
+tar --extract --file=- --no-same-owner --no-same-permissions
+chmod -R u+rwX,go= .
+for name; do rm -- "./$name"; done
+sync -f ."""
 
 
 def extract_sources(
@@ -40,11 +48,13 @@ def extract_sources(
     vaults: Mapping[str, Vault],
     reporter: Reporter,
     warn: Callable[[str], None] | None = None,
+    *,
+    volume_paths: Sequence[str] = (),
 ) -> list[Path]:
     """Extract each source atomically to its own file or directory, readable only by the owner.
 
     ``sources`` may list several copies of a source. The first readable one is extracted, and each fallback is reported
-    to ``warn`` (default: the reporter).
+    to ``warn`` (default: the reporter). With ``volume_paths``, these files of a volume are unpacked instead of its tar.
 
     Raises:
         TargetNotEmpty: an output path exists, or another drkit process is writing to the directory.
@@ -53,6 +63,10 @@ def extract_sources(
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     copies = SourceCopies(sources)
     paths = {name: directory / output_name(source) for name, source in copies.items()}
+    extractors = dict(_DIRECTORY_EXTRACTORS)
+    if volume_paths:
+        extractors["volumes"] = functools.partial(_extract_volume_files, volume_paths)
+        paths = {name: directory / archive_names.slug(name) for name in copies}
 
     def write(name: str) -> None:
         source = copies[name]
@@ -60,7 +74,7 @@ def extract_sources(
             if source.kind == "manifests":
                 _extract_manifests(vaults, source, paths[name], warn or reporter.warn)
                 return
-            _DIRECTORY_EXTRACTORS.get(source.kind, _extract_file)(vaults[source.vault], source, paths[name], task)
+            extractors.get(source.kind, _extract_file)(vaults[source.vault], source, paths[name], task)
 
     # Without the lock, a concurrent run would delete this run's partial files as leftovers.
     with state.exclusive_lock(
@@ -114,6 +128,24 @@ def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task
     try:
         with open_checked(vault, source) as reader:
             unpack_node_files(reader, partial)
+        partial.rename(path)
+    finally:
+        _remove_tree(partial)
+
+
+def _extract_volume_files(names: Sequence[str], vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
+    """Unpack files, directories and symlinks, without owners and set-id bits. A pod chose their content."""
+    files = read_files(vault, source, names)
+    types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
+    subset = ArchiveSubset(
+        vault, source, {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
+    )
+    partial = path.with_name(f".{path.name}.partial")
+    _remove_tree(partial)
+    partial.mkdir(mode=0o700)
+    try:
+        argv = ["sh", "-c", _UNPACK_VOLUME, "sh", str(partial.absolute()), *subset.link_targets]
+        LocalNode(str(path)).pipe(argv, subset.blocks(), size=subset.size)
         partial.rename(path)
     finally:
         _remove_tree(partial)

@@ -6,6 +6,7 @@ import dataclasses
 from datetime import datetime  # noqa: TC003 - pydantic reads the annotations when a journal is parsed
 
 LATEST = "latest"
+FROM_BACKUP, KEEP_EXISTING = "backup", "existing"
 _OBJECT_PREFIX = "manifests/"
 
 
@@ -26,6 +27,9 @@ class RestoreRequest:
         point: a recovery point id, or ``latest``.
         at: use the newest backup of each source at or before this time.
         only: source kinds and names. Entries that start with ``manifests/`` select individual objects.
+        paths: the files and directories to restore from one volume, relative to its root.
+        volumes: ``backup`` or ``existing``, whose data wins where both exist. By default a volume that outlived the
+            cluster is reattached, and a file that differs in a running cluster stops the restore.
         from_vault: the only vault to read from, for the sources that are backed up to it.
         expect_points: recovery points that the vaults must list.
         mode: ``etcd``, ``manifests``, or empty to choose automatically.
@@ -42,6 +46,8 @@ class RestoreRequest:
     point: str = LATEST
     at: datetime | None = None
     only: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    volumes: str = ""
     from_vault: str = ""
     expect_points: tuple[str, ...] = ()
     mode: str = ""
@@ -54,12 +60,26 @@ class RestoreRequest:
     @property
     def shapes_plan(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
-        return any((self.point != LATEST, self.at, self.only, self.mode, self.namespaces, self.replace, self.expires))
+        return any(
+            (
+                self.point != LATEST,
+                self.at,
+                self.only,
+                self.paths,
+                self.volumes,
+                self.mode,
+                self.namespaces,
+                self.replace,
+                self.expires,
+            )
+        )
 
     @property
     def has_cluster_options(self) -> bool:
         """Whether an option is given that applies only to the restore of a cluster."""
-        return any((self.replace, self.old_is_dead, self.switch_off, self.mode, self.namespaces, self.expires))
+        return any(
+            (self.replace, self.old_is_dead, self.switch_off, self.volumes, self.mode, self.namespaces, self.expires)
+        )
 
     @property
     def objects(self) -> tuple[str, ...]:
@@ -81,4 +101,5 @@ class RestoreRequest:
             old_is_dead=self.old_is_dead or later.old_is_dead,
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.accept_incomplete),
+            accept_data_loss=self.accept_data_loss or later.accept_data_loss,
         )

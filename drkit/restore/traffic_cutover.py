@@ -48,6 +48,7 @@ class CutoverSteps:
         return {
             cluster_plan.FENCE: StepAction(self.fence, always_run=True),
             cluster_plan.BALANCER: StepAction(self.balancer),
+            cluster_plan.REATTACH: StepAction(lambda _: self._infra.provider.take_over_volumes(self._infra.desired)),
             cluster_plan.HEALTH: StepAction(self.health),
             cluster_plan.DNS: StepAction(self.dns),
         }

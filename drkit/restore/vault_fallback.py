@@ -26,6 +26,8 @@ _LOADING_ACTIONS = frozenset(
         database_plan.LOAD,
         f"{cluster_plan.POD_PREFIX}{database_plan.LOAD}",
         cluster_plan.LOAD_VOLUME,
+        cluster_plan.MERGE_FILES,
+        cluster_plan.LOAD_DUMP,
         cluster_plan.DATASTORE,
     }
 )

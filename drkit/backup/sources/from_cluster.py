@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.backup.sources import cnpg_databases, volumes
+from drkit.backup.sources.commands import CommandSource
 from drkit.backup.sources.datastore import DatastoreSource
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
@@ -50,6 +51,7 @@ def cluster_sources(config: Config) -> tuple[Source, ...]:
         discovered += cnpg_databases.cnpg_sources(config, client)
         nodes = {node.name: node for node in hosts}
         discovered += volumes.volume_sources(config.volumes, client, nodes.get)
+        discovered += [CommandSource(entry, client) for entry in config.command_sources]
     return tuple(discovered)
 
 

@@ -53,6 +53,11 @@ def _discover_cluster(config: Config) -> tuple[Source, ...]:
             "volumes: backing up volumes needs the cluster's API, but cluster.kubeconfig is missing",
             "add cluster: {kubeconfig: …}",
         )
+    if config.command_sources and config.cluster.kubeconfig is None:
+        raise ConfigurationError(
+            "command_sources: running commands in pods needs the cluster's API, but cluster.kubeconfig is missing",
+            "add cluster: {kubeconfig: …}",
+        )
     if config.cluster.kubeconfig is None and not config.cluster.servers:
         return ()
     from drkit.backup.sources import from_cluster  # noqa: PLC0415 - slow to import, and not needed for databases

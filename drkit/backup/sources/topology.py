@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.nodes import host_facts
+from drkit.cluster.volume_claims import CLAIMS, VOLUMES, find_network_volumes
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.streams import MemoryStream
 from drkit.providers.hetzner import project
@@ -49,6 +51,8 @@ class TopologySource:
         if missing and not hosts and not nodes:
             raise SourceFailed("no host is reachable: " + "; ".join(missing.values()))
         document: dict[str, Any] = {"format": FORMAT, "nodes": nodes, "hosts": hosts, "missing": missing}
+        if volumes := self._network_volumes():
+            document["volumes"] = volumes
         if self.project is not None:
             names = {node["name"] for node in nodes} | {host.name for host in self.hosts}
             document["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, hosts))
@@ -61,6 +65,12 @@ class TopologySource:
             return []
         nodes = [node for page in self.kube.pages("/api/v1/nodes") for node in page["items"]]
         return sorted((host_facts.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
+
+    def _network_volumes(self) -> list[dict[str, Any]]:
+        if self.kube is None:
+            return []
+        volumes, claims = list_if_served(self.kube, VOLUMES), list_if_served(self.kube, CLAIMS)
+        return [asdict(volume) for volume in find_network_volumes(volumes, claims)]
 
     def _inspect_hosts(self, pod_ranges: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
         """Inspect all hosts in parallel and return the results and the errors, by host name."""

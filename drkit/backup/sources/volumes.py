@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.sources.cnpg_databases import CnpgDatabaseSource, FailedSource
+from drkit.backup.sources.commands import CommandSource
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster import volume_claims
-from drkit.cluster.nodes import inventory, volume_archive
+from drkit.cluster.kube import fields
+from drkit.cluster.nodes import volume_archive
+from drkit.cluster.volume_mounts import ClaimAccess, VolumeDirectory
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import TeeReader, filter_output
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.node import Node
     from drkit.cluster.volume_claims import Claim, UncoveredVolume
     from drkit.common.config.sections import VolumeSelector
-    from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, Write
+    from drkit.common.streams import FilteredStream, PipeReader, Write
 
 
 KIND = "volumes"
@@ -58,40 +61,20 @@ class ClaimSource:
         """Start reading the files.
 
         Raises:
-            SourceFailed: the claim is unbound, its volume is not local, or the node is unreachable.
+            SourceFailed: the claim is unbound, its volume cannot be mounted, or the node is unreachable.
         """
-        claim, name, location = self.locate()
-        node = self.node(name)
-        if node is None:
-            raise SourceFailed(f"the volume of {'/'.join(self.claim)} is on {name}, which is not a node of the cluster")
-        started = _node_time(node)
-
-        def prepare(_: ProcessOutput) -> Prepared:
-            return _copy_and_fingerprint
-
-        with filter_output(node.open(volume_archive.archive_command(location.path)), prepare) as stream:
-            yield _Stream(stream, self.name, node, location, started, _volume_details(claim, node, location))
-
-    def locate(self) -> tuple[Object, str, volume_claims.VolumePath]:
-        """Return the claim, the name of its volume's node, and the location on that node.
-
-        Raises:
-            SourceFailed: the claim is unbound, or its volume is not local.
-        """
-        all_claims = {volume_claims.claim_key(item): item for item in _list_all(self.api, volume_claims.CLAIMS)}
-        volumes = {item["metadata"]["name"]: item for item in _list_all(self.api, volume_claims.VOLUMES)}
-        location = volume_claims.locate_volume(self.claim, all_claims, volumes)
-        name = volume_claims.node_names(_list_all(self.api, inventory.NODES)).get(location.node, location.node)
-        return all_claims[self.claim], name, location
+        access = ClaimAccess(self.api, self.claim, self.node)
+        storage_class = fields.text(access.read()[0], "spec", "storageClassName")
+        with access.open() as directory:
+            node, started = directory.node, _node_time(directory.node)
+            facts = {"node": node.name, "path": directory.path, "storage_class": storage_class}
+            archive = node.open(volume_archive.archive_command(directory.path))
+            with filter_output(archive, lambda _: _copy_and_fingerprint) as stream:
+                yield _Stream(stream, self.name, directory, started, facts)
 
 
 def _list_all(api: KubeApi, path: str) -> list[Object]:
     return [item for page in api.pages(path) for item in page["items"]]
-
-
-def _volume_details(claim: Object, node: Node, location: volume_claims.VolumePath) -> dict[str, Any]:
-    spec = claim.get("spec") or {}
-    return {"node": node.name, "path": location.path, "storage_class": str(spec.get("storageClassName") or "")}
 
 
 def _copy_and_fingerprint(incoming: PipeReader, write: Write) -> dict[str, Any]:
@@ -117,8 +100,7 @@ class _Stream:
 
     stream: FilteredStream
     name: str
-    node: Node
-    location: volume_claims.VolumePath
+    directory: VolumeDirectory
     started: str
     facts: dict[str, Any]
 
@@ -127,7 +109,9 @@ class _Stream:
 
     def finish(self) -> None:
         self.stream.finish()
-        output = _output_or_empty(self.node, volume_archive.changed_files_command(self.location.path, self.started))
+        self.directory.require_mounted()
+        command = volume_archive.changed_files_command(self.directory.path, self.started)
+        output = _output_or_empty(self.directory.node, command)
         changed = [path.decode("utf-8", "surrogateescape").removeprefix("./") for path in output.split(b"\0") if path]
         if changed:
             listed = join_truncated([volume_archive.printable_name(path) for path in changed], _MAX_SHOWN)
@@ -190,6 +174,7 @@ def find_uncovered_volumes(sources: Collection[Source]) -> tuple[list[UncoveredV
     owners = [source.cluster for source in sources if isinstance(source, CnpgDatabaseSource | FailedSource)]
     covered = None if None in owners else {owner for owner in owners if owner is not None}
     backed_up = {source.claim for source in sources if isinstance(source, ClaimSource)}
+    backed_up.update(*(source.covered_claims() for source in sources if isinstance(source, CommandSource)))
     try:
         return volume_claims.find_uncovered_volumes(
             _list_all(kube, "/api/v1/persistentvolumes"),

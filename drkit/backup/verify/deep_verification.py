@@ -18,6 +18,8 @@ from drkit.backup.datastore import etcd_snapshot
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.backup.datastore.embedded_datastores import fingerprint_sqlite
 from drkit.backup.sources import topology as topologies
+from drkit.cluster.commands import dump_formats
+from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.manifests import read_export
 from drkit.cluster.manifests.dry_run import dry_run_objects
 from drkit.cluster.nodes import file_archive, volume_archive
@@ -134,7 +136,22 @@ def _check_volume(vault: Vault, source: SourceEntry, api: KubeApi | None) -> Con
     )
 
 
+def _check_command(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+    preset = PRESETS[source.details["entry"].get("preset")].name
+    with open_checked(vault, source) as reader:
+        actual = dump_formats.count_records(preset, reader)
+    expected = {} if preset == "redis" else source.details["counts"]  # the server counted its keys
+    problems = [
+        f"{table}: found {actual.get(table)}, expected {count}"
+        for table, count in expected.items()
+        if actual.get(table) != count
+    ]
+    notes = () if preset == "sqlite" else (f"{source.name}: the dump was read, but not loaded into a server",)
+    return ContentReport(tuple(first_lines(problems, _MAX_SHOWN)), notes)
+
+
 _CHECKS: dict[str, Callable[[Vault, SourceEntry, KubeApi | None], ContentReport]] = {
+    "command": _check_command,
     "datastore": _check_datastore,
     "manifests": _check_manifests,
     "server-files": _check_server_files,

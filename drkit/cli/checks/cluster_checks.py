@@ -19,12 +19,14 @@ from drkit.backup.sources import cnpg_databases, volumes
 from drkit.cli.checks import vault_checks
 from drkit.cli.checks.runner import CheckNote, CheckSpec
 from drkit.cluster import cnpg
+from drkit.cluster.commands.workload_pod import find_workload_pod
 from drkit.cluster.kube import connect
 from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.connect import connect_node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.volume_mounts import ClaimAccess
 from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.inventory import ClusterMember
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config
+    from drkit.common.config.sections import CommandSourceConfig
 
 
 _COMMAND_TIMEOUT = 30.0
@@ -48,6 +51,7 @@ _SECRETS_PATH = "/api/v1/secrets"
 """The resource that an account with too few permissions is most likely to be denied."""
 
 READ_RBAC_FILE, DATABASES_RBAC_FILE, DRILLS_RBAC_FILE = "rbac.yaml", "rbac-databases.yaml", "rbac-drills.yaml"
+VOLUMES_RBAC_FILE = "rbac-volumes.yaml"
 ACCESS_REVIEW_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 _MAX_WORKERS = 8
 _MAX_LISTED = 8
@@ -69,6 +73,7 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
         checks.append(CheckSpec("databases in the cluster", partial(_check_databases, api), _DATABASES_TIMEOUT))
         if config.volumes:
             checks.append(CheckSpec("volumes", partial(_check_volumes, config, api)))
+        checks += [CheckSpec(entry.source, partial(_check_command, entry, api)) for entry in config.command_sources]
         checks += permission_checks(config, api)
     return checks
 
@@ -128,7 +133,26 @@ def _check_volumes(config: Config, api: HttpApi) -> str:
     sources = volumes.claim_sources(config.volumes, api, lambda _: None)
     if not sources:
         raise SourceFailed("volumes: no claim has these labels", "list the claims: kubectl get pvc -A --show-labels")
-    return "; ".join(f"{'/'.join(source.claim)} on {source.locate()[1]}" for source in sources)
+    return "; ".join(_describe_claim(ClaimAccess(api, source.claim, source.node)) for source in sources)
+
+
+def _describe_claim(access: ClaimAccess) -> str:
+    if node := access.node_name():
+        return f"{access} on {node}"
+    namespace = access.claim[0]
+    required = [replace(permission, namespace=namespace) for permission in load_permissions(VOLUMES_RBAC_FILE)]
+    if missing_permissions(access.api, required):
+        raise SourceFailed(
+            f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
+            f"allow it: kubectl apply -n {namespace} -f drkit/cluster/{VOLUMES_RBAC_FILE}",
+        )
+    return f"{access} through a temporary pod"
+
+
+def _check_command(entry: CommandSourceConfig, api: HttpApi) -> str:
+    pod = find_workload_pod(api, entry)
+    pod.probe()
+    return f"container {pod.container['name']} of pod {pod.pod['metadata']['name']}"
 
 
 def _check_databases(api: HttpApi) -> str:
@@ -306,6 +330,7 @@ def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
     names = {entry.cnpg.partition("/")[0] for entry in config.databases if isinstance(entry, CnpgDatabase)}
+    names |= {entry.namespace for entry in config.command_sources}
     try:
         return sorted(names | {cluster.namespace for cluster in cnpg.list_clusters(api)})
     except KubeRefused:

@@ -66,6 +66,14 @@ class Node(Protocol):
         """
         ...
 
+    def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
+        """Run a program with ``size`` bytes on stdin. An error from ``blocks`` terminates it.
+
+        Raises:
+            SourceFailed: the program failed.
+        """
+        ...
+
     def forward(self, host: str, port: int, *, private: bool = False) -> AbstractContextManager[tuple[str, int]]:
         """Open a tunnel through the node to a TCP port, and yield the local address and port.
 

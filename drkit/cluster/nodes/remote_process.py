@@ -331,13 +331,21 @@ class WatchedNode(ABC):
         if result.status != 0:
             raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
 
-    def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
-        running = self._start(["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256], size, None)
+    def _feed(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
+        running = self._start(argv, size, None)
         try:
             running.feed_all(blocks, size)
-            result = running.collect(MAX_RUN_SECONDS)
+            return running.collect(MAX_RUN_SECONDS)
         finally:
             running.close()
+
+    def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
+        result = self._feed(argv, blocks, size)
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {process.tail(result.stderr) or f'exit status {result.status}'}")
+
+    def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
+        result = self._feed(["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256], blocks, size)
         if result.status in _TRANSFER_ERRORS:
             raise SourceFailed(f"{self.name}: {path} {_TRANSFER_ERRORS[result.status]}", "try again")
         if result.status != 0:

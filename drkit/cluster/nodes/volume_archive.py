@@ -1,48 +1,62 @@
 """Archive and extract a volume with the node's GNU tar, preserving holes, hard links and all metadata.
 
 The archive is stored unchanged, because repacking would expand sparse files. It is reproducible: POSIX.1-2001 format,
-sorted by name, without access times. drkit fingerprints the stream and never extracts it locally.
+sorted by name, without access times.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import stat
 import tarfile
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from drkit.common.errors import VerificationFailed
+from drkit.common.streams import PipeReader
 from drkit.common.text_format import first_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from io import BufferedReader
     from typing import IO
 
+    from drkit.cluster.nodes.node import Node
     from drkit.common.tar import TarInput
 
 
 _CHUNK_BYTES = 256 * 1024
 _ATTRIBUTES = ("SCHILY.xattr.", "SCHILY.acl.", "RHT.security.")
 _MAX_DIFFERENCES = 20
+_STAGING = "./.drkit-restore"
+_FILE_TYPES = {
+    tarfile.DIRTYPE: stat.S_IFDIR,
+    tarfile.SYMTYPE: stat.S_IFLNK,
+    tarfile.CHRTYPE: stat.S_IFCHR,
+    tarfile.BLKTYPE: stat.S_IFBLK,
+    tarfile.FIFOTYPE: stat.S_IFIFO,
+}
+_Result = TypeVar("_Result")
 
 # Files that disappear or grow during the run are not errors. Sockets and host-specific SELinux labels are skipped.
 _TAR_OPTIONS = (
     "--format=posix --pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime --sort=name --numeric-owner"
     " --sparse --xattrs --xattrs-include=* --xattrs-exclude=security.selinux --acls --one-file-system"
-    " --ignore-failed-read"
+    f" --ignore-failed-read --no-unquote --anchored --exclude=./lost+found --exclude={_STAGING}"
 )
 _PREAMBLE = r"""
 export LC_ALL=C
 set -f
 if ! tar --version 2>/dev/null | grep -q GNU; then echo "a volume's files need GNU tar on its node" >&2; exit 1; fi
 if [ -L "$1" ] || ! cd -- "$1"; then echo "$1 is not a readable directory" >&2; exit 1; fi
+shift
 """
 _ARCHIVE_SCRIPT = (
     _PREAMBLE
     + rf"""
-messages=$( {{ tar --create --file=- {_TAR_OPTIONS} . >&3; }} 2>&1 ) 3>&1
+messages=$( {{ tar --create --file=- {_TAR_OPTIONS} "$@" >&3; }} 2>&1 ) 3>&1
 status=$?
 errors=$(printf '%s\n' "$messages" | grep -v -e '^$' -e 'No such file or directory$' -e 'file changed as we read it$' \
     -e 'File removed before we read it$' -e 'File shrank by [0-9]* bytes*; padding with zeros$' -e 'socket ignored$' \
@@ -54,22 +68,38 @@ _CHANGED_FILES_SCRIPT = r"""
 export LC_ALL=C
 cd -- "$1" && find . -xdev '(' -newermt "@$2" -o -newerct "@$2" ')' ! -type d -print0 | head -c 100000
 """
-# Existing files are removed only if the marker file shows that an interrupted attempt wrote them.
-_EXTRACT_SCRIPT = (
-    _PREAMBLE
-    + r"""
-if [ -e "$2.begun" ]; then find . -xdev -mindepth 1 -delete || exit 1; fi
-if [ "$(find . -mindepth 1 -print -quit)" ]; then echo "$1 is not empty; nothing was changed" >&2; exit 1; fi
-: >"$2.begun" || exit 1
-tar --extract --file="$2" --numeric-owner --same-owner --same-permissions --xattrs --xattrs-include='*' --acls \
-    --delay-directory-restore && sync -f . && rm -f -- "$2" "$2.begun"
-"""
+# A new ext4 file system has lost+found.
+_CONTENTS = "find . -xdev -mindepth 1 ! -path ./lost+found ! -path './lost+found/*'"
+# tar stops at the end marker, and cat takes the padding after it.
+_UNPACK = (
+    "tar --extract --file=- --numeric-owner --same-owner --same-permissions --xattrs --xattrs-include='*' --acls"
+    " --delay-directory-restore && cat >/dev/null && sync -f ."
 )
+_STAGE_SCRIPT = f"rm -rf {_STAGING} && mkdir -m 700 {_STAGING} {_STAGING}/files && cd {_STAGING}/files && {_UNPACK}"
+# The root of an empty volume also gets its owner and mode.
+_PUBLISH_SCRIPT = f"""set -e
+files={_STAGING}/files
+for name; do rm -- "$files/$name"; done
+if [ -z "$({_CONTENTS} ! -path '{_STAGING}*' -print -quit)" ]; then
+    chown --reference=$files . && chmod --reference=$files . || exit 1
+fi
+xargs -0 -I @ mv -fT -- $files/@ ./@
+sync -f .
+"""
+# A running pod could replace a directory with a symlink, and make root write anywhere on the node.
+_NO_SYMLINKS_SCRIPT = r"""
+[ ! -L "$1" ] && mount --bind -- "$1" "$1" && mount -o remount,bind,nodev,nosymfollow -- "$1" || exit 1
+if ! findmnt --noheadings --output VFS-OPTIONS --mountpoint "$1" | tail -n 1 | grep -q nosymfollow; then
+    echo "restoring into a volume in use needs Linux 5.10 and a mount command that knows nosymfollow" >&2; exit 1
+fi
+shift
+exec "$@"
+"""
 
 
 def archive_command(path: str) -> list[str]:
     """Return the command that writes a tar of a directory to stdout, staying in one file system."""
-    return ["sh", "-c", _ARCHIVE_SCRIPT, "sh", path]
+    return ["sh", "-c", _ARCHIVE_SCRIPT, "sh", path, "."]
 
 
 def changed_files_command(path: str, since: str) -> list[str]:
@@ -77,17 +107,85 @@ def changed_files_command(path: str, since: str) -> list[str]:
     return ["sh", "-c", _CHANGED_FILES_SCRIPT, "sh", path, since]
 
 
-def extract_command(path: str, archive: str) -> list[str]:
-    """Return the command that extracts an archive on the node into an empty directory, then deletes the archive.
+def first_entry_command(path: str) -> list[str]:
+    """Return the command that prints nothing if a volume is empty."""
+    return ["sh", "-c", f"{_PREAMBLE}{_CONTENTS} -print -quit", "sh", path]
 
-    After an interruption, the command starts over. Any other files in the directory are an error.
+
+def replace_command(path: str) -> list[str]:
+    """Return the command that deletes everything in an unused volume, then extracts the archive on stdin."""
+    return ["sh", "-c", f"{_PREAMBLE}{_CONTENTS} -delete && {_UNPACK}", "sh", path]
+
+
+def subset_command(path: str, names: Sequence[str]) -> list[str]:
+    """Return the command that archives those of the names that exist, and their parent directories."""
+    above = sorted({parent for name in names for parent in parents(name)})
+    directories, trees = ([name if name == "." else f"./{name}" for name in group] for group in (above, names))
+    return _without_symlinks(path, _ARCHIVE_SCRIPT, "--no-recursion", *directories, "--recursion", *trees)
+
+
+def stage_command(path: str) -> list[str]:
+    """Return the command that extracts the archive on stdin into the volume's staging directory."""
+    return _without_symlinks(path, _PREAMBLE + _STAGE_SCRIPT)
+
+
+def publish_command(path: str, unwanted: Sequence[str]) -> list[str]:
+    """Return the command that deletes unwanted staged files, then moves the NUL-terminated names on stdin in place."""
+    return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, *unwanted)
+
+
+def unstage_command(path: str) -> list[str]:
+    """Return the command that removes the staging directory."""
+    return _without_symlinks(path, f"{_PREAMBLE}rm -rf {_STAGING}")
+
+
+def _without_symlinks(path: str, script: str, *arguments: str) -> list[str]:
+    confined = ["unshare", "--mount", "sh", "-c", _NO_SYMLINKS_SCRIPT, "sh", path]
+    return [*confined, "sh", "-c", script, "sh", path, *arguments]
+
+
+def parents(name: str) -> list[str]:
+    """Return the directories above an entry, from the nearest to ``.``."""
+    return [str(parent) for parent in PurePosixPath(name).parents]
+
+
+def read_from_node(node: Node, command: Sequence[str], read: Callable[[TarInput], _Result]) -> _Result:
+    """Pass a command's output to ``read``, and raise ``SourceFailed`` if the command fails."""
+    with node.open(command) as output:
+        reader = PipeReader(output.fileno())
+        try:
+            result = read(reader)
+        except VerificationFailed:
+            while reader.read(_CHUNK_BYTES):
+                pass
+            output.finish()  # raises the command's own error, which is more specific
+            raise
+        output.finish()
+    return result
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class VolumeFile:
+    """An entry of a volume archive, between the offsets ``start`` and ``end``.
+
+    Attributes:
+        mode: type and permissions, as in ``st_mode``.
+        digest: see ``VolumeListing``.
+        linked: for a hard link, the entry that has the content.
     """
-    return ["sh", "-c", _EXTRACT_SCRIPT, "sh", path, archive]
 
+    name: str
+    mode: int
+    size: int
+    modified: float
+    digest: bytes
+    start: int
+    end: int
+    linked: VolumeFile | None = None
 
-def marker_path(archive: str) -> str:
-    """Return the path of the file that marks a running or interrupted extraction."""
-    return f"{archive}.begun"
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
 
 
 @dataclass(frozen=True)
@@ -125,24 +223,48 @@ def list_archive(source: TarInput) -> VolumeListing:
     """
     entries: dict[str, bytes] = {}
     files = size = 0
+    for member, file in _read_entries(source):
+        entries[file.name] = file.digest
+        files, size = files + member.isreg(), size + (member.size if member.isreg() else 0)
+    return VolumeListing(entries, files, size)
+
+
+def index_archive(source: TarInput) -> dict[str, VolumeFile]:
+    """Return the entries by name. A hard link has the attributes of its file. Raises as ``list_archive`` does."""
+    files: dict[str, VolumeFile] = {}
+    for member, file in _read_entries(source):
+        files[file.name] = file
+        if member.islnk() and (target := files.get(member.linkname.removeprefix("./"))):
+            files[file.name] = replace(target, name=file.name, start=file.start, end=file.end, linked=target)
+    return files
+
+
+def _read_entries(source: TarInput) -> Iterator[tuple[tarfile.TarInfo, VolumeFile]]:
+    names: set[str] = set()
+    end = 0
     try:
         with tarfile.open(
             fileobj=cast("IO[bytes]", _FileAdapter(source)), mode="r|", encoding="utf-8", errors="surrogateescape"
         ) as archive:
             for member in _members(archive):
                 name = _safe_name(member)
-                if name in entries:
+                if name in names:
                     raise VerificationFailed(f"the archive contains {name!r} twice")
+                names.add(name)
                 content = archive.extractfile(member) if member.isreg() else None
-                entries[name] = _entry_digest(member, cast("BufferedReader | None", content))
-                files, size = files + member.isreg(), size + (member.size if member.isreg() else 0)
+                digest = _entry_digest(member, cast("BufferedReader | None", content))
+                mode = _FILE_TYPES.get(member.type, stat.S_IFREG) | stat.S_IMODE(member.mode)
+                start, end = end, archive.offset
+                file = VolumeFile(
+                    name=name, mode=mode, size=member.size, modified=member.mtime, digest=digest, start=start, end=end
+                )
+                yield member, file
     except (tarfile.TarError, ValueError, OverflowError, EOFError) as error:
         raise VerificationFailed(f"not a tar archive, or a damaged one: {error}") from error
     while source.read(_CHUNK_BYTES):
         pass
-    if "." not in entries:
+    if "." not in names:
         raise VerificationFailed("the archive has no root directory")
-    return VolumeListing(entries, files, size)
 
 
 class _FileAdapter:

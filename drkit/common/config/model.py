@@ -15,6 +15,7 @@ from drkit.common.config.sections import (
     LOCAL_WATCHDOG,
     WAL,
     ClusterConfig,
+    CommandSourceConfig,
     Database,
     DrillsConfig,
     DsnDatabase,
@@ -53,6 +54,7 @@ class Config(Model):
     """Further public keys whose signatures are accepted, such as those from before a rotation."""
     databases: list[Database] = []
     volumes: list[VolumeSelector] = []
+    command_sources: list[CommandSourceConfig] = []
     server_files: ServerFilesConfig = ServerFilesConfig()
     sealing: Literal["now", "later", "together"] = "now"
     """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
@@ -138,6 +140,7 @@ class Config(Model):
     @model_validator(mode="after")
     def _require_unique_names(self) -> Self:
         names = [database.name for database in self.databases if isinstance(database, DsnDatabase)]
+        names += [entry.source for entry in self.command_sources]
         duplicates = sorted({name for name in names if names.count(name) > 1})
         if duplicates:
             raise ValueError(f"expected each database name once; {', '.join(duplicates)} appears twice")
@@ -186,7 +189,8 @@ class Config(Model):
 
     def _referenced_vaults(self, group: str) -> list[str]:
         if group == CLUSTER:
-            return [*self.cluster.vaults, *(name for entry in self.volumes for name in entry.vaults)]
+            lists = [entry.vaults for entry in self.volumes] + [entry.vaults for entry in self.command_sources]
+            return [*self.cluster.vaults, *(name for names in lists for name in names)]
         # Discovered databases without an entry go to the default vault.
         return [DATABASES, *(name for entry in self.databases for name in entry.vaults)]
 

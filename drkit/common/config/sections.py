@@ -226,6 +226,44 @@ class VolumeSelector(Model):
         return self
 
 
+class CustomCommands(Model):
+    """A command that writes a dump to stdout, and one that restores it from stdin."""
+
+    backup: list[str] = Field(min_length=1)
+    restore: list[str] = Field(min_length=1)
+
+
+class CommandSourceConfig(Model):
+    """A dump that is made in a pod of a Deployment, StatefulSet or DaemonSet (``NAMESPACE/NAME``)."""
+
+    workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
+    name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$")
+    """Distinguishes several dumps of one workload."""
+    container: str | None = None
+    preset: Literal["mariadb", "mysql", "mongodb", "redis", "valkey", "sqlite"] | None = None
+    path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
+    """The SQLite file in the container."""
+    commands: CustomCommands | None = None
+    vaults: VaultNames = [CLUSTER]
+
+    @model_validator(mode="after")
+    def _require_preset_or_commands(self) -> Self:
+        if (self.preset is None) == (self.commands is None):
+            raise ValueError("expected either a preset or commands: {backup: […], restore: […]}")
+        if (self.preset == "sqlite") != (self.path is not None):
+            raise ValueError("expected preset: sqlite and the path of its file, or neither of them")
+        return self
+
+    @property
+    def namespace(self) -> str:
+        return self.workload.partition("/")[0]
+
+    @property
+    def source(self) -> str:
+        """The name in recovery points."""
+        return f"command/{self.workload}" + (f"/{self.name}" if self.name else "")
+
+
 LOCAL_WATCHDOG = "local"
 """The value of ``drills.watchdog`` that selects this machine."""
 

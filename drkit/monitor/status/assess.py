@@ -256,9 +256,7 @@ def _check_points(facts: StatusFacts) -> Iterator[StatusFinding]:
     for volume in facts.status.volumes:
         name = f"{volume['namespace']}/{volume['claim']}"
         text = f"the volume {format_volume(volume)} is not backed up"
-        yield StatusFinding(
-            f"volume/{name}", AT_RISK, text, "its data would be lost with its node: keep a copy elsewhere"
-        )
+        yield StatusFinding(f"volume/{name}", AT_RISK, text, "add the claim under volumes in drkit.yaml")
 
 
 def _check_verification_failures(facts: StatusFacts) -> Iterator[StatusFinding]:

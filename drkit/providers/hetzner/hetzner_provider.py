@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers
+from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers, volumes
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         DnsChange,
         DnsRecordSet,
         OldServerStatus,
+        ProviderVolume,
         ProvisionedLoadBalancer,
         ProvisionedServer,
         ResourceResult,
@@ -100,6 +101,13 @@ class HetznerProvider:
             pairs = list(servers.find_old_servers(self._api, desired))
             same_project = any(current for _, current in pairs) or servers.is_old_project(self._api, desired)
             return tuple(servers.old_server_status(old, current, same_project=same_project) for old, current in pairs)
+
+    def list_volumes(self) -> dict[str, ProviderVolume]:
+        """Return the project's volumes by CSI volume handle."""
+        return volumes.list_volumes(self._api)
+
+    def take_over_volumes(self, desired: DesiredResources) -> None:
+        volumes.take_over_volumes(self._api, desired)
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():

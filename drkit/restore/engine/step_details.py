@@ -41,6 +41,10 @@ class PendingDataDetails(StepDetails):
 
     clusters: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
+    """The Services (``NAMESPACE/NAME``) of the workloads that get a dump."""
+    replaced_volumes: tuple[str, ...] = ()
+    """The PersistentVolumes that must not come back, so that their claims get new ones."""
 
     @property
     def claims(self) -> frozenset[tuple[str, str]]:
@@ -78,6 +82,22 @@ class VolumeDetails(StepDetails):
 
     claim: str
     node: str = ""
+    survived: bool = False
+    """The claim is bound to its old volume, which is filled only if it is empty."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReattachDetails(StepDetails):
+    """The ids of the Hetzner volumes that the new cluster takes over."""
+
+    ids: tuple[int, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class DumpDetails(StepDetails):
+    """The workload (``NAMESPACE/NAME`` in the new cluster) that a command source is loaded into."""
+
+    workload: str
 
 
 @dataclass(frozen=True, kw_only=True)

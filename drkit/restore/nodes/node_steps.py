@@ -253,7 +253,8 @@ class NodeSteps:
             restore=call.restore,
             backup_time=backup_time,
             ignored_claims=cnpg_claims,
-            hosts=database_hosts(self._context),
+            hosts=(*database_hosts(self._context), *pending.services),
+            replaced_volumes=frozenset(pending.replaced_volumes),
             nodes=frozenset(self._machines.machine(name, call).name for name in self._machines.planned),
             restored_claims=restored_claims,
         )

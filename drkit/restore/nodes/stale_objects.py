@@ -29,7 +29,7 @@ from drkit.restore.objects.workload_dependencies import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from drkit.cluster.kube.api import Object
 
@@ -85,6 +85,7 @@ class CleanupRequest:
         hosts: the host names of external databases that are also being restored.
         nodes: the names of the new nodes, if known.
         restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
+        replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
     """
 
     restore: str
@@ -93,6 +94,7 @@ class CleanupRequest:
     hosts: tuple[str, ...] = ()
     nodes: frozenset[str] = frozenset()
     restored_claims: frozenset[Claim] = frozenset()
+    replaced_volumes: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -246,9 +248,18 @@ def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -
                 yield f"{_describe(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
 
 
-def _is_local(volume: Object) -> bool:
+def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
+    """Leave out the named PersistentVolumes, and unbind their claims."""
+    if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
+        return None
+    if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
+        return {**obj, "spec": {key: value for key, value in obj["spec"].items() if key != "volumeName"}}
+    return obj
+
+
+def _is_lost(volume: Object, request: CleanupRequest) -> bool:
     spec = volume.get("spec") or {}
-    return "hostPath" in spec or "local" in spec
+    return "hostPath" in spec or "local" in spec or volume["metadata"]["name"] in request.replaced_volumes
 
 
 def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
@@ -261,7 +272,7 @@ def _claims_on_old_disks(objects: ObjectsByKind, request: CleanupRequest) -> lis
     local = {
         volume["metadata"]["name"]
         for volume in objects[VOLUMES]
-        if _is_local(volume) and _predates_backup(volume, request)
+        if _is_lost(volume, request) and _predates_backup(volume, request)
     }
     return [claim for claim in objects[CLAIMS] if (claim.get("spec") or {}).get("volumeName") in local]
 
@@ -291,7 +302,7 @@ def _recreate_claims(
     for volume in objects[VOLUMES]:
         reference = (volume.get("spec") or {}).get("claimRef") or {}
         ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
-        if _is_local(volume) and _predates_backup(volume, request) and not ignored:
+        if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
     existing = {_name(claim) for claim in objects[CLAIMS]} - lost_claims
     to_recreate = {**_claims_to_recreate(objects, lost), **(_recorded_claims(objects, request) or {})}

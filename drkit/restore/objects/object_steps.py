@@ -231,7 +231,9 @@ class ObjectSteps:
         transform: Transform = admit
         if self._fresh:
             _claim_cluster(api, call.restore)
-            suspended = self._backup.workloads_to_suspend(database_hosts(self._context), details.claims)
+            suspended = self._backup.workloads_to_suspend(
+                (*database_hosts(self._context), *details.services), details.claims
+            )
             transform = SuspendTransform(suspended, admit)
         elif expires:
             labels = namespace_labels(call.restore, parse_timestamp(expires))
@@ -267,12 +269,15 @@ class ObjectSteps:
         return _try_apply(api, replace(objects, entries=entries), self._admission_filter(call), in_use=True)[1]
 
     def _admission_filter(self, call: StepCall) -> Transform:
-        """Return the rehearsal filter, or the identity function for a real restore."""
+        """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
+        applied = self._context.plan.details_of(cluster_plan.APPLY, PendingDataDetails)
+        cleaned = self._context.plan.details_of(cluster_plan.REMOVE_STALE_OBJECTS, PendingDataDetails)
+        replaced = {name for details in (*applied, *cleaned) for name in details.replaced_volumes}
         expires = self._context.plan.request.expires
         return (
             self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
             if expires
-            else lambda obj: obj
+            else lambda obj: stale_objects.without_volumes(obj, replaced)
         )
 
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:

@@ -43,9 +43,10 @@ def find_database_references(
 
     Args:
         secrets: all Secrets. Those that a Cluster owns count regardless of their names.
-        hosts: the names and addresses of external databases.
+        hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
     """
-    services, credentials = set[NamespacedName](), set[NamespacedName]()
+    addresses = [host.partition("/") for host in hosts]
+    services, credentials = {(first, name) for first, _, name in addresses if name}, set[NamespacedName]()
     owners = set[NamespacedName]()
     for cluster in clusters:
         namespace, name = _name(cluster)
@@ -60,7 +61,9 @@ def find_database_references(
         if any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in owners for owner in references):
             credentials.add((namespace, name))
     services |= {_name(pooler) for pooler in poolers}
-    return DatabaseReferences(frozenset(services), frozenset(credentials), frozenset(hosts))
+    return DatabaseReferences(
+        frozenset(services), frozenset(credentials), frozenset(first for first, _, name in addresses if not name)
+    )
 
 
 def _name(obj: Object) -> NamespacedName:

@@ -13,9 +13,11 @@ from drkit.restore.engine.executor import ConcurrencyGroup
 from drkit.restore.engine.step_details import (
     DatabaseDetails,
     DnsDetails,
+    DumpDetails,
     NodeDetails,
     PendingDataDetails,
     PostgresDetails,
+    ReattachDetails,
     ResumeDetails,
     RolesDetails,
     StepDetails,
@@ -23,7 +25,9 @@ from drkit.restore.engine.step_details import (
 )
 from drkit.restore.engine.step_graph import Step
 from drkit.restore.plan import database_plan
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, PARTIAL, SERVER, SSH
+from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, MANIFESTS, PARTIAL, SERVER, SSH
+from drkit.restore.plan.volume_plan import HETZNER_DRIVER
+from drkit.restore.request import FROM_BACKUP
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -47,6 +51,9 @@ APPLY = "apply"
 POSTGRES = "postgres"
 LOAD_VOLUME = "load-volume"
 VERIFY_VOLUME = "verify-volume"
+MERGE_FILES = "merge-files"
+REATTACH = "reattach-volumes"
+LOAD_DUMP = "load-dump"
 OWNERS = "owners"
 FENCE = "fence"
 RESUME_WORKLOADS = "resume-workloads"
@@ -82,6 +89,8 @@ _DATABASE_ACTION_GROUPS = {
 _VOLUME_GROUP = ConcurrencyGroup("volumes", PARALLEL_LOADS)
 CONCURRENCY_GROUPS: Mapping[str, ConcurrencyGroup] = {
     LOAD_VOLUME: _VOLUME_GROUP,
+    MERGE_FILES: _VOLUME_GROUP,
+    LOAD_DUMP: _VOLUME_GROUP,
     VERIFY_VOLUME: _VOLUME_GROUP,
     **_DATABASE_ACTION_GROUPS,
     **{f"{POD_PREFIX}{name}": group for name, group in _DATABASE_ACTION_GROUPS.items()},
@@ -125,6 +134,9 @@ ACTION_CATEGORIES: Final = {
     APPLY: _OBJECTS,
     POSTGRES: _DATA,
     LOAD_VOLUME: _DATA,
+    MERGE_FILES: _DATA,
+    REATTACH: _DATA,
+    LOAD_DUMP: _DATA,
     VERIFY_VOLUME: _VERIFICATION,
     FENCE: _TRAFFIC,
     OWNERS: _OBJECTS,
@@ -154,7 +166,13 @@ class _StepBuilder:
         }
         self._pending_data = PendingDataDetails(
             clusters=tuple(cluster.name for cluster in spec.clusters),
-            volumes=tuple(volume.claim for volume in spec.volumes),
+            volumes=(
+                *(volume.claim for volume in spec.volumes),
+                *(volume.claim for volume in spec.kept_volumes),
+                *(claim for dump in spec.dumps for claim in dump.claims),
+            ),
+            services=tuple(service for dump in spec.dumps for service in dump.services),
+            replaced_volumes=spec.replaced_volumes,
         )
         self._steps: list[Step] = []
 
@@ -165,12 +183,13 @@ class _StepBuilder:
         ready: tuple[str, ...] = ()
         if spec.mode != PARTIAL:
             ready = self._add_nodes(fenced)
-        elif spec.manifests is not None or spec.clusters or spec.volumes:
+        elif spec.manifests is not None or spec.clusters or spec.volumes or spec.dumps:
             ready = (self._add(CHECK_API, "check that the API server responds"),)
         applies = spec.mode != ETCD and spec.manifests is not None
         if applies:
             ready = (self._add_apply(ready),)
-        verified = (*self._add_databases(ready), *self._add_volumes(ready))
+        verified = (*self._add_databases(ready), *self._add_volumes(ready, fenced=False))
+        verified += self._add_dumps((*ready, *verified), fenced=False)
         if applies or (spec.mode == ETCD and spec.clusters):
             title = "restore owner references, so that operators recognize their objects"
             verified = (self._add(OWNERS, title, (*ready, *verified)),)
@@ -298,13 +317,43 @@ class _StepBuilder:
             last_ids.append(added[-1].id)
         return tuple(last_ids)
 
-    def _add_volumes(self, ready: tuple[str, ...]) -> tuple[str, ...]:
+    def _add_dumps(self, before: tuple[str, ...], *, fenced: bool) -> tuple[str, ...]:
+        last_ids: dict[str, tuple[str]] = {}  # one at a time for each workload, because a load may restart its pod
+        for dump in self._spec.dumps:
+            if fenced == (dump.needs_fence and self._spec.mode != PARTIAL):
+                details = DumpDetails(workload=dump.workload, source=dump.archive.source, size=dump.archive.size)
+                title, name = f"load the dump in a pod of {dump.workload}", dump.archive.source.partition("/")[2]
+                needs = last_ids.get(dump.workload, before)
+                last_ids[dump.workload] = (self._add(LOAD_DUMP, title, needs, name, details),)
+        return tuple(step for (step,) in last_ids.values())
+
+    def _add_fenced_data(self, before: tuple[str, ...]) -> tuple[str, ...]:
+        """Add the steps that touch storage or start applications which the old cluster had too."""
+        volumes = [volume for volume in self._spec.kept_volumes if volume.driver == HETZNER_DRIVER]
+        if volumes and self._spec.provider == HETZNER:
+            title = "take over Hetzner volumes: " + ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
+            details = ReattachDetails(ids=tuple(int(volume.handle) for volume in volumes))
+            before = (self._add(REATTACH, title, before, details=details),)
+        before += self._add_volumes(before, fenced=True)
+        return before + self._add_dumps(before, fenced=True)
+
+    def _add_volumes(self, ready: tuple[str, ...], *, fenced: bool) -> tuple[str, ...]:
         last_ids = []
-        for volume in self._spec.volumes:
+        for volume in (volume for volume in self._spec.volumes if volume.survived == fenced):
             details = VolumeDetails(
-                claim=volume.claim, node=volume.node, source=volume.archive.source, size=volume.archive.size
+                claim=volume.claim,
+                node=volume.node,
+                survived=volume.survived,
+                source=volume.archive.source,
+                size=volume.archive.size,
             )
+            if self._spec.mode == PARTIAL or (volume.survived and self._request.volumes == FROM_BACKUP):
+                title = f"restore {', '.join(self._request.paths) or 'all files'} into the volume; read them back"
+                last_ids.append(self._add(MERGE_FILES, title, ready, volume.claim, details))
+                continue
             title = "provision the volume on the replacement node and unpack its files"
+            if volume.survived:
+                title = "mount the old volume; unpack the backup only if it is empty"
             loaded = self._add(LOAD_VOLUME, title, ready, volume.claim, details)
             title = "read the files back; compare names, contents, owners, modes, times and attributes"
             last_ids.append(self._add(VERIFY_VOLUME, title, (loaded,), volume.claim, details))
@@ -344,6 +393,7 @@ class _StepBuilder:
         if not self._request.expires:
             # A rehearsal runs next to the live cluster and must not fence it.
             before = (*before, *fenced) if fenced else self._add_fence(before)
+        before = self._add_fenced_data(before)
         title = "resume suspended applications, poolers and CronJobs"
         if self._request.expires:
             title = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.config.sections import DATABASES
@@ -22,6 +23,7 @@ from drkit.points.selection import (
     select_newest,
     select_point,
 )
+from drkit.providers import factory
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.plan import cluster_plan, database_plan, resolve_spec
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, choose_mode
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
 
 _ANCHOR_SOURCES = {ETCD: "datastore", MANIFESTS: "manifests"}
 """The source from which each mode rebuilds the cluster."""
-_FAILED_VOLUME = {"size": "", "storage_class": "", "used_by": ("a workload whose volume backup never succeeded",)}
+_FAILED_VOLUME = {"size": "", "storage_class": "", "used_by": ("a workload whose backup never succeeded",)}
 """Placeholder details for a claim that is configured as a source but has no complete backup."""
 _ALIGNED_KINDS = frozenset({"manifests", "server-files", "topology"})
 """Source kinds that are taken from the anchor's recovery point if it has them."""
@@ -225,6 +227,7 @@ class RestorePlanner:
             {name: item.point.id for name, item in by_name.items()},
             self.load_topology(detailed),
             self._uncovered_volumes(by_name),
+            provider_volumes=cache(lambda: factory.list_hetzner_volumes(self.config, target)),
         )
         resolved = resolve_spec.resolve_rebuild(
             target, self.config, backup, request, frozenset(item.source.name for item in selection.chosen)
@@ -256,7 +259,7 @@ class RestorePlanner:
         failed = (
             source.name.split("/", 2)[1:]
             for source in objects.point.sources
-            if source.kind == "volumes" and source.name not in by_name
+            if source.kind in {"volumes", "command"} and source.name not in by_name
         )
         unread = ({**_FAILED_VOLUME, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
         return (*self._descriptor(objects).volumes, *unread)

@@ -9,10 +9,12 @@ from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.restore.request import RestoreRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from drkit.backup.datastore.detect import DatastoreType
+    from drkit.cluster.volume_claims import NetworkVolume
     from drkit.points.descriptor import SourceEntry
+    from drkit.providers.provider import ProviderVolume
     from drkit.restore.engine.step_details import Role
 
 
@@ -24,7 +26,7 @@ SERVER: Final = "server"
 AGENT: Final = "agent"
 
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-_PARTIAL_RESTORE_KINDS = frozenset({"database", "globals", "manifests"})
+_PARTIAL_RESTORE_KINDS = frozenset({"database", "globals", "manifests", "volumes", "command"})
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,22 @@ class VolumeSpec:
     claim: str
     archive: ArchiveSpec
     node: str = ""
+    survived: bool = field(default=False, kw_only=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DumpSpec:
+    """A command source with its workload, claims and Services, each as ``NAMESPACE/NAME`` in the new cluster.
+
+    Attributes:
+        needs_fence: the workload must not run beside the old cluster: it is an application, or may use an old volume.
+    """
+
+    workload: str
+    archive: ArchiveSpec
+    claims: tuple[str, ...]
+    services: tuple[str, ...]
+    needs_fence: bool
 
 
 @dataclass(frozen=True)
@@ -117,6 +135,9 @@ class RebuildSpec:
     all_roles: bool = False
     empty_volumes: tuple[str, ...] = ()
     volumes: tuple[VolumeSpec, ...] = ()
+    dumps: tuple[DumpSpec, ...] = ()
+    kept_volumes: tuple[NetworkVolume, ...] = ()
+    replaced_volumes: tuple[str, ...] = ()
     balancer: bool = False
     dns: tuple[str, ...] = ()
     health: bool = False
@@ -137,12 +158,14 @@ class BackupContents:
         points: the recovery point id of each source.
         topology: the backed-up topology; empty if there is none.
         volumes: the volumes that no source covers.
+        provider_volumes: returns the volumes that exist at the target's provider, by handle.
     """
 
     sources: Mapping[str, SourceEntry]
     points: Mapping[str, str]
     topology: Mapping[str, Any]
     volumes: Sequence[Mapping[str, Any]] = ()
+    provider_volumes: Callable[[], Mapping[str, ProviderVolume]] = field(default=dict, kw_only=True)
 
     def of_kind(self, kind: str) -> list[SourceEntry]:
         """Return the sources of one kind, sorted by name."""

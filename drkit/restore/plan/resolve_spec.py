@@ -23,12 +23,12 @@ from drkit.restore.plan.rebuild_spec import (
     DatastoreRestoreSpec,
     MachineSpec,
     RebuildSpec,
-    VolumeSpec,
     assign_old_nodes,
     choose_mode,
     cnpg_cluster_name,
     old_node_names,
 )
+from drkit.restore.plan.volume_plan import VolumePlan, VolumePlanner
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -95,7 +95,8 @@ class _Resolver:
             self._use_archive("topology")
         clusters = self._clusters()
         external, roles = self._external_databases()
-        if not (is_full or manifests or clusters or external):
+        data = self._plan_volumes(clusters)
+        if not (is_full or manifests or clusters or external or data.volumes or data.dumps):
             raise UsageError(
                 "--only: roles cannot be restored into a cluster on their own", "also select its databases"
             )
@@ -113,8 +114,11 @@ class _Resolver:
             databases=external,
             dsn_roles=roles,
             all_roles=bool(self._selected & set(roles)),
-            volumes=self._volumes() if is_full else (),
-            empty_volumes=(*self._empty_volumes(), *self._empty_databases(clusters)) if is_full else (),
+            volumes=tuple(data.volumes),
+            dumps=tuple(data.dumps),
+            kept_volumes=tuple(data.kept.values()),
+            replaced_volumes=tuple(data.replaced),
+            empty_volumes=(*data.empty, *self._empty_databases(clusters)) if is_full else (),
             balancer=takes_traffic and self._has_balancer(),
             dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
             health=takes_traffic and bool(self._config.health),
@@ -135,6 +139,9 @@ class _Resolver:
                 )
             return
         used = {name.partition("/")[0] for name in request.objects}
+        for name in sorted(self._selected):
+            if name.startswith(("volumes/", "command/")) and (namespace := name.split("/")[1]) not in used:
+                raise UsageError(f"--rehearsal: {name} needs a copy of its workload: add --only manifests/{namespace}")
         sources = self._backup.sources
         clusters = (cnpg_cluster_name(sources[name]) for name in self._selected if name in sources)
         used |= {name.partition("/")[0] for name in clusters if name}
@@ -261,17 +268,12 @@ class _Resolver:
         if self._mode != PARTIAL:
             self._warnings.append(f"{source} is skipped, and its cluster is not recreated for it")
 
-    def _volumes(self) -> tuple[VolumeSpec, ...]:
-        renamed = dict(self._request.namespaces)
-        specs = []
-        for source in self._backup.of_kind("volumes"):
-            if source.name not in self._selected:
-                self._warnings.append(f"{source.name} is skipped: its volume will be empty")
-                continue
-            _, namespace, claim = source.name.split("/", 2)
-            new_claim = f"{renamed.get(namespace, namespace)}/{claim}"
-            specs.append(VolumeSpec(new_claim, self._use_archive(source.name), str(source.details.get("node", ""))))
-        return tuple(specs)
+    def _plan_volumes(self, clusters: Iterable[CnpgClusterSpec]) -> VolumePlan:
+        planner = VolumePlanner(self._backup, self._request, self._target, self._mode)
+        plan = planner.plan(self._selected, {cluster.name for cluster in clusters})
+        self._used += [volume.archive.source for volume in plan.volumes] + [dump.archive.source for dump in plan.dumps]
+        self._warnings += plan.warnings
+        return plan
 
     def _external_databases(self) -> tuple[tuple[DatabaseSpec, ...], tuple[str, ...]]:
         """Return the databases that are reached through connection strings, and the sources of their roles."""
@@ -309,16 +311,6 @@ class _Resolver:
             if isinstance(value, str) and "k3s" in value:
                 return value
         return ""
-
-    def _empty_volumes(self) -> tuple[str, ...]:
-        in_use = []
-        for volume in self._backup.volumes:
-            name = f"{volume['namespace']}/{volume['claim']}"
-            users = f", used by {', '.join(volume['used_by'])}" if volume["used_by"] else ""
-            self._warnings.append(f"the volume {name} has no backup and will be empty{users}")
-            if volume["used_by"]:
-                in_use.append(name)
-        return tuple(in_use)
 
     def _empty_databases(self, restored: Collection[CnpgClusterSpec]) -> tuple[str, ...]:
         """Warn about CloudNativePG clusters that are in the manifests but have no database backup."""

@@ -15,6 +15,7 @@ from drkit.providers import factory
 from drkit.providers.provider import CREATED
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.restore import old_cluster
+from drkit.restore.engine.step_details import ReattachDetails
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import AGENT, ETCD, SERVER, SSH
 from drkit.restore.servers.server_access import planned_nodes, server_from_result
@@ -204,8 +205,9 @@ def resources_for_plan(
         replace=plan.request.replace,
         replaced_nodes={name: node.node for name, node in nodes.items()},
     )
-    if plan.mode != ETCD:
-        # Claims that are applied from manifests provision new volumes.
-        desired = replace(desired, volumes=())
+    # A backup without access to the API has no list of PersistentVolumes, and its datastore may use any volume.
+    if plan.mode != ETCD or "volumes" in topology:
+        reattached = plan.details_of(cluster_plan.REATTACH, ReattachDetails)
+        desired = replace(desired, volumes=reattached[0].ids if reattached else ())
     expires = plan.request.expires
     return for_rehearsal(desired, expires) if expires else desired

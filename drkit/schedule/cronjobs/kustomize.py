@@ -118,6 +118,7 @@ def _render_overlay_root(config: Config, planned: Iterable[CronJobSpec], directo
     for job in planned:
         for name in job.database_namespaces:
             roles += permissions.database_roles(job, name)
+        roles += permissions.source_roles(config, job)
         if job.component == DRILLS:
             roles += permissions.lease_roles(job.component, job_namespace)
     parts = {"namespace.yaml": [namespace]} | ({"rights.yaml": roles} if roles else {})

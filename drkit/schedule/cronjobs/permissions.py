@@ -23,11 +23,13 @@ if TYPE_CHECKING:
 _GROUP: Final = "rbac.authorization.k8s.io"
 _API_VERSION: Final = f"{_GROUP}/v1"
 _SSH_PORT, _API_PORTS, _HTTP_PORT, _HTTPS_PORT, _DNS_PORT = 22, (443, 6443), 80, 443, 53
+_EXEC_RULE: Final = {"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["create", "get"]}
+_MOUNT_RULE: Final = {"apiGroups": [""], "resources": ["pods"], "verbs": ["create", "delete"]}
 EXEC_RULES: Final = [
     # pg_dump runs in the instance pods, which are found through their cluster.
     {"apiGroups": ["postgresql.cnpg.io"], "resources": ["clusters"], "verbs": ["get"]},
     {"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]},
-    {"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["create", "get"]},
+    _EXEC_RULE,
 ]
 _READ_RULES: Final = [
     # "list" returns full objects but, unlike "get", grants no subresources such as pods/exec or nodes/proxy.
@@ -70,6 +72,19 @@ def database_roles(job: CronJobSpec, namespace: str) -> list[dict[str, Any]]:
     """Return the Role and RoleBinding that let a job run programs in the pods of one namespace."""
     role, binding = _role_with_binding("Role", job.component, EXEC_RULES, namespace)
     return [role, binding | {"subjects": [{"kind": "ServiceAccount", "name": job.name, "namespace": job.namespace}]}]
+
+
+def source_roles(config: Config, job: CronJobSpec) -> list[dict[str, Any]]:
+    """Return the Roles and RoleBindings that let the cluster's backup run command sources and mount idle volumes."""
+    if job.component != EVERYTHING:
+        return []
+    commands = {entry.namespace for entry in config.command_sources}
+    volumes = {entry.namespace or str(entry.claim).partition("/")[0] for entry in config.volumes}
+    roles = []
+    for namespace in sorted(commands | volumes):
+        rules = [rule for rule, names in ((_EXEC_RULE, commands), (_MOUNT_RULE, volumes)) if namespace in names]
+        roles += _role_with_binding("Role", job.component, rules, namespace, job.namespace, f"{job.name}-sources")
+    return roles
 
 
 def lease_roles(component: str, account_namespace: str) -> list[dict[str, Any]]:

@@ -87,6 +87,8 @@ def _pod_config(
         document["proofs"] = config.proofs
     if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.volumes:
         document["volumes"] = [volume.model_dump(exclude_defaults=True) for volume in config.volumes]
+    if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.command_sources:
+        document["command_sources"] = [entry.model_dump(exclude_defaults=True) for entry in config.command_sources]
     if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.server_files.extra:
         document["server_files"] = {"extra": list(config.server_files.extra)}
     if job.component == DRILLS:

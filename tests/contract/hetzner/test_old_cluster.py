@@ -191,6 +191,30 @@ def test_volumes_are_detached_after_fencing_and_reattached_by_destroy(
     assert (volume["server"], volume["labels"]) == (old["id"], {"app": "shop"})
 
 
+def test_volume_is_taken_over_only_from_an_old_server_that_is_off(
+    api: HetznerStandIn, provider: HetznerProvider
+) -> None:
+    document = create_old_cluster(api)
+    servers = {server["name"]: server for server in api.project.resources["servers"].values()}
+    old = servers["k3s-w1"]
+    with api.project.lock:
+        volume = api.project.add("volumes", {"name": "pvc-1"}, server=old["id"], location=old["location"])
+    assert provider.list_volumes()[str(volume["id"])].server == old["id"]
+    desired = replace(requested_resources(document), volumes=(volume["id"],))
+    provider.ensure_shared_resources(desired)
+    with pytest.raises(PreflightFailed, match="where no new server is"):
+        provider.take_over_volumes(desired)
+    provider.ensure_server(desired, desired.servers[0].name)
+    with pytest.raises(PreflightFailed, match="attached to k3s-w1"):
+        provider.take_over_volumes(desired)
+    provider.fence(replace(desired, volumes=()))
+    provider.take_over_volumes(desired)
+    assert volume["server"] is None
+    volume["server"] = servers["shop"]["id"]
+    with pytest.raises(PreflightFailed, match="attached to shop"):
+        provider.take_over_volumes(desired)
+
+
 def test_floating_ip_moves_to_the_new_server_and_destroy_reverts_it(
     api: HetznerStandIn, provider: HetznerProvider
 ) -> None:

@@ -43,7 +43,7 @@ from drkit.restore.objects.object_steps import BackedUpObjects
 from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.vault_fallback import VaultFallback
-from drkit.restore.volume_steps import VolumeSteps
+from drkit.restore.volumes.volume_steps import VolumeSteps
 from tests.contract.api_server import memory_api
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.memory_vault import MemoryVault

@@ -22,11 +22,11 @@ from drkit.cluster.nodes import volume_archive
 from drkit.cluster.nodes.connect import LocalNode
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
-from drkit.restore import volume_steps
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_details import NodeDetails, VolumeDetails
 from drkit.restore.engine.step_graph import Step
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
+from drkit.restore.volumes import volume_steps
 from tests.contract.api_server import MemoryApi, memory_api, resource
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.memory_vault import MemoryVault, store_source
@@ -143,13 +143,15 @@ class Machines:
 class Restore:
     """The steps of one volume, as the engine calls them."""
 
-    def __init__(self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry) -> None:
+    def __init__(
+        self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry, *, survived: bool = False
+    ) -> None:
         context = type("Means", (), {"vaults": {"cluster": vault}, "sources": {entry.name: entry}})
         new = type("New", (), {"api": lambda *_: connect(cluster.api.access)})
         loader = volume_steps.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
         self._actions = loader.actions()
-        attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"})})
-        details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1")
+        attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"}), "write": dict})
+        details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1", survived=survived)
         step = Step("load-volume docfast/uploads", LOAD_VOLUME, "", (), details)
         self._call = StepCall(step, cast("Any", attempt), is_retry=False, results={}, task=RecordingReporter())
 
@@ -250,7 +252,7 @@ def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, he
         with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
             restore.load()
     assert (cluster.path / "mine").read_text() == "somebody's"
-    (cluster.path.parent / "volume.restore-1.tar.begun").touch()
+    cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING: "restore-1"}
     (cluster.path / "half").write_text("of a killed attempt")
     restore.load()
     assert [path.name for path in cluster.path.iterdir()] == ["mine"]
@@ -307,7 +309,7 @@ def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -
 @pytest.mark.parametrize(
     ("spec", "says"),
     [
-        ({"csi": {"driver": "csi.hetzner.cloud"}}, "is not local to one node"),
+        ({"csi": {"driver": "csi.hetzner.cloud"}, "volumeMode": "Block"}, "is a raw block device"),
         ({"hostPath": {"path": "/srv/../etc"}}, "has the invalid path"),
         ({"hostPath": {"path": "/"}}, "has the invalid path"),
         ({"hostPath": {"path": "/nowhere/at all"}}, "not a readable directory"),

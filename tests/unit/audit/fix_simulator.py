@@ -116,9 +116,14 @@ def _configure_drkit(snapshot: AuditSnapshot, keys: Mapping[str, Any]) -> AuditS
     """Simulate a backup with these ``drkit.yaml`` keys."""
     assert snapshot.backups is not None
     claims = {volume["claim"] for volume in keys.get("volumes", ())}
+    dumps = (
+        replace(snapshot.backups.sources[0], source=f"command/{entry['workload']}")
+        for entry in keys.get("command_sources", ())
+    )
     hosts = (vault["url"].rpartition("@")[2].partition("/")[0] for vault in keys.get("vaults", {}).values())
     backups = replace(
         snapshot.backups,
+        sources=(*snapshot.backups.sources, *dumps),
         volumes=tuple(claim for claim in snapshot.backups.volumes if claim not in claims),
         escrow=len(keys.get("escrow", {}).get("recipients", ())) or snapshot.backups.escrow,
         places=(*snapshot.backups.places, *hosts),

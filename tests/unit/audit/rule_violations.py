@@ -218,6 +218,17 @@ CASES = [
         ("PersistentVolumeClaim docfast/uploads",),
         change_snapshot=with_backups(volumes=("docfast/uploads",)),
     ),
+    *(
+        Case(
+            "database-without-dump",
+            (APP,),
+            combine(
+                container("docfast", image=image, volumeMounts=[{"name": "data", "mountPath": "/data"}]),
+                pod_spec("docfast", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]),
+            ),
+        )
+        for image in ("docker.io/bitnami/mariadb:11.4", "vaultwarden/server:1.34")
+    ),
     Case("no-firewall", ("server k3s-mgr",), project=lambda project: project["firewalls"][0]["applied_to"].pop(0)),
     Case("api-open-to-the-world", ("server k3s-mgr",), project=open_port("6443")),
     Case("ssh-open-to-the-world", ("server k3s-mgr",), project=open_port("22")),

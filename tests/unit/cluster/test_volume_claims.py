@@ -10,7 +10,7 @@ from drkit.cluster import volume_claims
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.restore.objects.workload_dependencies import find_volume_users
-from drkit.restore.volume_steps import choose_node
+from drkit.restore.volumes.volume_steps import choose_node
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
@@ -57,14 +57,12 @@ def test_host_path_and_local_volumes_are_located(spec: Object) -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        {"nfs": {"server": "s", "path": "/srv"}},
-        {"hostPath": {"path": "/srv/pv"}, "nodeAffinity": None},
         {"hostPath": {"path": "srv"}},
         {"hostPath": {"path": "/srv//pv"}},
         {"hostPath": {"path": "/srv/./pv"}},
     ],
 )
-def test_volume_without_a_node_or_clean_local_path_is_rejected(spec: Object) -> None:
+def test_volume_without_a_clean_local_path_is_rejected(spec: Object) -> None:
     key = ("a", "one")
     with pytest.raises(SourceFailed):
         volume_claims.locate_volume(key, {key: claim(*key, "pv")}, {"pv": volume(**spec)})
@@ -98,3 +96,10 @@ def test_volume_goes_to_the_replacement_or_first_schedulable_node() -> None:
     assert choose_node(nodes, "gone") == "w2"
     with pytest.raises(RestoreFailed, match="no schedulable node"):
         choose_node(nodes[:1], "")
+
+
+def test_released_volume_of_a_recreated_claim_is_not_listed_when_claims_are_an_iterator() -> None:
+    released = {**volume(), "status": {"phase": "Released"}}
+    assert volume_claims.find_uncovered_volumes([released], (), (), (), None)
+    claims = iter([claim("a", "one", "new")])
+    assert not volume_claims.find_uncovered_volumes([released], claims, (), (), None, {("a", "one")})

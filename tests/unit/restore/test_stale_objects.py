@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -327,3 +328,14 @@ def test_setting_node_labels_and_waiting_for_readiness(memory: MemoryApi) -> Non
         cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)
     node["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
     cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)
+
+
+def test_network_volume_stays_bound_unless_it_is_replaced() -> None:
+    volume = local_volume("pv", "files")
+    volume["spec"] = {"csi": {"driver": "csi.hetzner.cloud"}, "claimRef": volume["spec"]["claimRef"]}
+    objects = by_kind(volume, bound_claim("files", "pv"))
+    assert not plan_cleanup(objects, REQUEST).lost
+    *_, deleted, created = plan_cleanup(objects, replace(REQUEST, replaced_volumes=frozenset({"pv"}))).operations
+    assert (deleted.verb, deleted.description) == ("delete", "PersistentVolume pv")
+    assert created.content is not None
+    assert "volumeName" not in created.content["spec"]

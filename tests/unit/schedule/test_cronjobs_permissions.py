@@ -117,3 +117,19 @@ def test_drill_job_may_reach_the_health_check_ports() -> None:
     health = [{"url": "https://docfast.example:8443/health"}, {"url": "http://docfast.example/health"}]
     rendered = render_tree(config(**ALL_JOBS, health=health), "x", {}, {})
     assert _egress_ports(rendered, "drkit-drills") >= {80, 443, 8443}
+
+
+def test_command_sources_and_volumes_get_permissions_only_in_their_namespaces() -> None:
+    sources = {"command_sources": [{"workload": "shop/db", "preset": "mysql"}], "volumes": [{"claim": "blog/files"}]}
+    rendered = render_tree(config(**sources), "x", {}, {})
+    added = [obj for _, obj in objects(rendered) if obj["metadata"]["name"] == "drkit-everything-sources"]
+    roles = cluster_checks.role_permissions(added)
+    assert set(map(str, roles)) == {
+        "create pods in blog",
+        "delete pods in blog",
+        "create pods/exec in shop",
+        "get pods/exec in shop",
+    }
+    subjects = [subject for obj in added for subject in obj.get("subjects", ())]
+    assert subjects == [{"kind": "ServiceAccount", "name": "drkit-everything", "namespace": "drkit"}] * 2
+    assert "shop/db" in rendered.files["overlays/x/everything-drkit/drkit.yaml"]

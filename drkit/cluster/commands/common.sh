@@ -1,0 +1,37 @@
+# Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $work/dump).
+set -ef
+work=
+undo() { :; }
+trap 'status=$?; trap "" TERM PIPE; undo >/dev/null 2>&1 || :; rm -rf "$work" || :; exit "$status"' EXIT
+trap 'trap "" TERM; exit 143' TERM PIPE
+
+fail() { printf '%s\n' "$1" >&2; exit 1; }
+scratch() { [ "$work" ] || work=$(mktemp -d "${TMPDIR:-/tmp}/drkit.XXXXXX"); }
+
+program() {
+    for name; do command -v "$name" && return; done
+    fail "the container has none of these programs: $*"
+}
+
+# Print the first variable that is set, directly or as NAME_FILE.
+setting() {
+    for name; do
+        eval "value=\$$name file=\$${name}_FILE"
+        if [ "$value" ]; then printf %s "$value"; return; fi
+        if [ "$file" ]; then cat "$file"; return; fi
+    done
+}
+
+# drkit withholds the last bytes until the checksum matches, so a dump of the right size is intact.
+receive() {
+    scratch
+    head -c "$1" >"$work/dump"
+    [ "$(wc -c <"$work/dump")" -eq "$1" ] || fail "the dump arrived incomplete"
+    shift
+    restore "$@" >&2 </dev/null
+}
+
+# The defaults run the user's own commands.
+probe() { program "$1" >/dev/null; }
+backup() { "$@" </dev/null; }
+restore() { "$@" <"$work/dump"; }

@@ -1,0 +1,161 @@
+"""Find the container of a command source, and run its commands there."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.cluster.commands import dump_formats
+from drkit.cluster.commands.presets import PRESETS, preset_for_image
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.cluster.volume_claims import pod_claims
+from drkit.common.errors import SourceFailed
+from drkit.common.streams import PipeReader, TeeReader, background_stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from contextlib import AbstractContextManager
+    from typing import Any
+
+    from drkit.cluster.commands.presets import Preset
+    from drkit.cluster.kube.api import KubeClient, Object, PodProcess
+    from drkit.common.config.sections import CommandSourceConfig
+    from drkit.common.streams import FilteredStream, Write
+
+
+_BLOCK = 256 * 1024
+
+
+def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+    """Return the workload's first running pod.
+
+    Raises:
+        SourceFailed: no pod is running, or the configured container does not exist.
+    """
+    pods = [
+        pod
+        for pod in list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods")
+        if f"{entry.namespace}/{_workload_name(pod)}" == entry.workload
+        and fields.text(pod, "status", "phase") == "Running"
+        and not fields.text(pod, "metadata", "deletionTimestamp")
+    ]
+    if not pods:
+        raise SourceFailed(f"{entry.workload} has no running pod", f"check it: kubectl get pods -n {entry.namespace}")
+    pod = min(pods, key=fields.name)
+    containers = fields.items(pod, "spec", "containers")
+    if entry.container:
+        containers = [*containers, *fields.items(pod, "spec", "initContainers")]
+        containers = [container for container in containers if container["name"] == entry.container]
+    if not containers:
+        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod)} has no container {entry.container}")
+    preset = PRESETS[entry.preset]
+    servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
+    return WorkloadPod(api, entry, pod, (servers or containers)[0])
+
+
+def _workload_name(pod: Object) -> str:
+    for owner in fields.items(pod, "metadata", "ownerReferences"):
+        if owner["kind"] == "ReplicaSet":
+            return str(owner["name"]).removesuffix(f"-{fields.labels(pod).get('pod-template-hash')}")
+        if owner["kind"] in {"StatefulSet", "DaemonSet"}:
+            return str(owner["name"])
+    return ""
+
+
+@dataclass(frozen=True)
+class WorkloadPod:
+    """The container in which the commands of a source run. Failures raise ``SourceFailed``."""
+
+    api: KubeClient
+    entry: CommandSourceConfig
+    pod: Object
+    container: Object
+
+    @property
+    def preset(self) -> Preset:
+        return PRESETS[self.entry.preset]
+
+    def claims(self) -> list[str]:
+        """Return the names of the claims that may hold the dumped data."""
+        mounts = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
+        if self.entry.path:
+            above = [
+                mount for mount in mounts if f"{self.entry.path}/".startswith(mount["mountPath"].rstrip("/") + "/")
+            ]
+            mounts = sorted(above, key=lambda mount: len(mount["mountPath"]))[-1:]
+        elif self.preset.is_server:
+            data = [mount for mount in mounts if mount["mountPath"].startswith(("/var/lib/m", "/data", "/bitnami"))]
+            mounts = data or mounts
+        claims = pod_claims(self.pod)
+        names = {claims[mount["name"]] for mount in mounts if mount["name"] in claims}
+        names |= {claims[device["name"]] for device in fields.items(self.container, "volumeDevices")}
+        return sorted(names)
+
+    def replaced_claims(self) -> list[str]:
+        """Return the claims that need no other backup: those of a database server that no other container mounts."""
+        claims = pod_claims(self.pod)
+        others = [item for item in self.pod["spec"]["containers"] if item["name"] != self.container["name"]]
+        shared = {claims.get(mount["name"]) for item in others for mount in fields.items(item, "volumeMounts")}
+        mounts = fields.items(self.container, "volumeMounts")
+        shared |= {claims.get(mount["name"]) for mount in mounts if mount.get("subPath") or mount.get("subPathExpr")}
+        return [name for name in self.claims() if self.preset.is_server and name not in shared]
+
+    def probe(self) -> bytes:
+        """Check that the programs exist and that the server accepts the login. Return the start of the output."""
+        with self._execute(self.preset.command("probe", *self._arguments())) as running:
+            return _finish(running)
+
+    @contextmanager
+    def dump(self) -> Iterator[FilteredStream]:
+        """Stream a dump. Its details are ``counts``, the records by table."""
+        keys = dump_formats.count_redis_keys(self.probe()) if self.preset.name == "redis" else {}
+        with self._execute(self.preset.command("backup", *self._arguments())) as running:
+
+            def copy(write: Write) -> dict[str, Any]:
+                reader = TeeReader(PipeReader(running.fileno()), write)
+                return {"counts": keys | dump_formats.count_records(self.preset.name, reader)}
+
+            with background_stream(copy, running.abort, running.finish) as stream:
+                yield stream
+
+    def count(self) -> Mapping[str, int]:
+        """Return the records by table, as a backup would count them now."""
+        if self.preset.name == "redis":
+            return dump_formats.count_redis_keys(self.probe())
+        with self.dump() as stream:
+            _finish(stream)
+            return dict(stream.details()["counts"])
+
+    def load(self, send: Callable[[Write], None], *, size: int, has_oplog: bool) -> None:
+        """Restore the dump that ``send`` writes. Nothing changes until all of it has arrived."""
+        arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
+        command = self.preset.command("receive", str(size), *arguments, *(["--oplogReplay"] if has_oplog else []))
+        with self._execute(terminate_on_eof(command), stdin=True) as running:
+            try:
+                send(running.write)
+            except SourceFailed:
+                with suppress(SourceFailed):
+                    running.close_stdin()
+                _finish(running)  # raises the command's own error, which is more specific
+                raise
+            _finish(running)
+
+    def _arguments(self) -> list[str]:
+        if self.entry.commands:
+            return self.entry.commands.backup
+        return [self.entry.path] if self.entry.path else []
+
+    def _execute(self, argv: list[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
+        return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
+
+
+def _finish(running: PodProcess | FilteredStream) -> bytes:
+    start = b""
+    while block := os.read(running.fileno(), _BLOCK):
+        start += block[: _BLOCK - len(start)]
+    running.finish()
+    return start

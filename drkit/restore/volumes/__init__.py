@@ -1,0 +1,1 @@
+"""Restoring the data of workloads: files of volumes, surviving volumes, and the dumps of command sources."""

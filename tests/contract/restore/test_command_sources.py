@@ -1,0 +1,110 @@
+"""What all command sources share. The presets' real servers are in ``tests/lab/test_command_presets.py``."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.backup.verify.deep_verification import ContentReport, verify_contents
+from drkit.cli.checks.cluster_checks import _check_command
+from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
+from drkit.points.shrinkage import detect_shrinkage, measure_content
+from drkit.restore.objects.suspend_workloads import suspend
+from drkit.restore.plan.rebuild_spec import MANIFESTS
+from tests.command_pod import PODS, CommandPod, command_pod
+from tests.contract.api_server import resource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.points.descriptor import SourceEntry
+
+
+@pytest.fixture
+def pod(tmp_path: Path) -> Iterator[CommandPod]:
+    with command_pod(tmp_path) as running:
+        yield running
+
+
+def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, tmp_path: Path) -> None:
+    old, new = tmp_path / "old file", tmp_path / "new file"
+    old.write_bytes(os.urandom(1_000_000))
+    entry = pod.back_up(commands={"backup": ["cat", str(old)], "restore": ["dd", f"of={new}"]})
+    assert (entry.name, entry.details["claims"], entry.details["services"]) == ("command/shop/db", ["data"], ["sql"])
+    with pytest.raises(VerificationFailed):
+        pod.restore(replace(entry, sha256="0"))
+    pod.cut_after = 600_000
+    with pytest.raises(SourceFailed, match="connection was lost"):
+        pod.restore(entry)
+    assert not new.exists()
+    pod.restore(entry)
+    assert new.read_bytes() == old.read_bytes()
+    assert "cannot verify" in pod.warnings[0]
+
+
+@pytest.mark.parametrize(("script", "message"), [("echo half; echo broken >&2; exit 7", "broken"), (":", "is empty")])
+def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str, message: str) -> None:
+    with pytest.raises(SourceFailed, match=message):
+        pod.back_up(commands={"backup": ["sh", "-c", script], "restore": ["cat"]})
+
+
+def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandPod) -> None:
+    entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo refused >&2; false"]})
+    with pytest.raises(RestoreFailed, match="refused"):
+        pod.restore(entry)
+    (reason,) = pod.restore(entry, accept_data_loss=True)
+    assert "refused" in reason
+
+
+def back_up_rows(pod: CommandPod, path: Path, rows: int) -> SourceEntry:
+    with closing(sqlite3.connect(path)) as database, database:
+        database.executescript("DROP TABLE IF EXISTS orders; CREATE TABLE orders (id)")
+        database.executemany("INSERT INTO orders VALUES (1)", [()] * rows)
+    return pod.back_up(preset="sqlite", path=str(path))
+
+
+def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod, tmp_path: Path) -> None:
+    full, small = (back_up_rows(pod, tmp_path / "db", rows) for rows in (100, 2))
+    (loss,) = detect_shrinkage(small, {"earlier": measure_content(full)}, (), partial=())
+    assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
+    wrong = replace(small, details=full.details)
+    assert verify_contents(pod.vault, wrong, None) == ContentReport(("orders: found 2, expected 100",))
+    assert pod.restore(wrong) == ["orders has 2 of 100 rows"]
+
+
+def test_suspended_application_is_started_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:
+    entry, deployments = back_up_rows(pod, tmp_path / "db", 5), resource("deployments", "Deployment", "apps")
+    (tmp_path / "db").unlink()
+    workload = {"kind": "Deployment", "metadata": {"namespace": "shop", "name": "db"}, "spec": {"replicas": 1}}
+    pod.memory.resources.append(deployments)
+    pod.memory.add(deployments, suspend(workload))
+    assert not pod.restore(entry, MANIFESTS)
+    assert pod.memory.objects[deployments.path][0]["spec"] == {"replicas": 1}
+    assert not pod.memory.objects[PODS.path]
+
+
+def test_only_a_database_server_covers_its_claim(pod: CommandPod, tmp_path: Path) -> None:
+    pod.pod["spec"]["containers"][0]["image"] = "registry.example:5000/bitnami/mariadb:11@sha256:1"
+    pod.pod["spec"]["containers"].insert(0, {"name": "web", "image": "nginx"})
+    assert pod.source(preset="mysql").covered_claims() == {("shop", "data")}
+    assert not pod.source(preset="sqlite", container="db", path=f"{tmp_path}/db").covered_claims()
+    pod.pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/www"}]
+    assert not pod.source(preset="mysql").covered_claims()
+
+
+def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:
+    def check(program: str) -> str:
+        return _check_command(pod.source(commands={"backup": [program], "restore": ["cat"]}).entry, cast("Any", pod))
+
+    assert check("cat") == "container db of pod db-5f7-x"
+    with pytest.raises(SourceFailed, match="none of these programs: no-dump"):
+        check("no-dump")
+    pod.pod["metadata"]["ownerReferences"][0]["name"] = "db-admin-5f7"
+    with pytest.raises(SourceFailed, match="shop/db has no running pod"):
+        check("cat")

@@ -1,0 +1,270 @@
+"""Volumes that the kubelet mounts, and restoring single files. Mounts, tar and drkit's scripts are real.
+
+The directories are those of Kubernetes 1.34: ``getPodVolumeDir`` in pkg/kubelet/kubelet_getters.go, ``GetPath`` in
+pkg/volume/csi/csi_mounter.go and pkg/volume/nfs/nfs.go.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+from typer.testing import CliRunner
+
+from drkit.backup.backup_request import BackupRequest
+from drkit.backup.backup_run import BackupRun
+from drkit.cli.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
+from drkit.cli.common import CommandSetup
+from drkit.cli.main import app
+from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes import volume_archive
+from drkit.common.clock import SystemClock
+from drkit.common.config.sections import Server, Target
+from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.common.progress import PlainReporter
+from drkit.points.signing import load_verifier
+from tests.contract.api_server import memory_api, resource
+from tests.contract.backup.test_multiple_vaults import Vaults
+from tests.contract.memory_vault import MemoryVault, store_source
+from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
+from tests.directory_node import DirectoryNode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.nodes.remote_process import WatchedProcess
+
+
+PODS = resource("pods", "Pod")
+SOURCE = "volumes/docfast/uploads"
+CSI = ({"csi": {"driver": "csi.hetzner.cloud", "volumeHandle": "7"}}, "kubernetes.io~csi/pv-1/mount")
+NFS = ({"nfs": {"server": "nas", "path": "/export"}}, "kubernetes.io~nfs/pv-1")
+ODD = "invoices/2026/-a *\\n\n'b @"
+
+
+class KubeletNode(DirectoryNode):
+    """A node that gets every pod, and mounts the volume for each one that is not in ``unmounted``."""
+
+    def __init__(self, root: Path, cluster: Cluster) -> None:
+        super().__init__(root, {})
+        self.cluster, self.kubelet_root, self.unmounted = cluster, "/var/lib/kubelet", set[str]()
+        cluster.claim["metadata"]["uid"] = "claim-uid"
+        cluster.bind()
+        cluster.api.resources.append(PODS)
+        cluster.api.add(PODS)
+        cluster.api.on_request = self._schedule
+        self.use(*CSI)
+
+    @property
+    def pods(self) -> list[Object]:
+        return self.cluster.api.objects[PODS.path]
+
+    def use(self, spec: Object, directory: str) -> None:
+        (volume,) = self.cluster.api.objects[VOLUMES.path]
+        volume["spec"], self._directory = {**spec, "claimRef": volume["spec"]["claimRef"]}, directory
+
+    def start_pod(self, name: str) -> None:
+        volumes = [{"name": "files", "persistentVolumeClaim": {"claimName": "uploads"}}]
+        self.pods.append(
+            {"metadata": {"namespace": "docfast", "name": name, "uid": name}, "spec": {"volumes": volumes}}
+        )
+
+    def _schedule(self, _: object) -> None:
+        for pod in self.pods:
+            pod["spec"]["nodeName"] = self.name
+
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        script = "set -e\n"
+        for uid in (pod["metadata"]["uid"] for pod in self.pods):
+            target = f"{self.kubelet_root}/pods/{uid}/volumes/{self._directory}"
+            self.path(target).mkdir(parents=True, exist_ok=True)
+            if uid not in self.unmounted:
+                script += shlex.join(["mount", "--no-mtab", "--bind", str(self.cluster.path), target]) + "\n"
+        return super()._start(["sh", "-c", script + 'exec "$@"', "sh", *argv], size, deadline)
+
+    def back_up_volume(self) -> tuple[MemoryVault, Any]:
+        vault = MemoryVault("cluster")
+        return vault, store_source(vault, self.cluster.source(self))
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[KubeletNode]:
+    with memory_api() as api:
+        node = KubeletNode(tmp_path / "k3s-w1", Cluster(api, tmp_path))
+        root = node.cluster.path
+        (root / "invoices/2026").mkdir(parents=True)
+        for name in ("invoices/2025.pdf", "invoices/2026/1.pdf", "invoices/2026-draft", ODD):
+            (root / name).write_text(name)
+        os.link(root / "invoices/2025.pdf", root / "invoices/2026/linked")
+        (root / "invoices/2026/symlink").symlink_to("/etc/passwd")
+        (root / "invoices/2026/1.pdf").chmod(0o4755)
+        with (root / "invoices/2026/holes").open("wb") as file:
+            file.seek(1 << 20)
+            file.write(b"end")
+        yield node
+
+
+def contents(root: Path) -> dict[str, object]:
+    paths = (path for path in root.rglob("*") if path.is_symlink() or not path.is_dir())
+    return {str(path.relative_to(root)): path.readlink() if path.is_symlink() else path.read_bytes() for path in paths}
+
+
+@pytest.mark.parametrize(("kind", "root"), [(CSI, "/var/lib/kubelet"), (NFS, "/srv/other kubelet")])
+def test_mounted_volume_is_restored_into_a_new_file_system(
+    node: KubeletNode, kind: tuple[Object, str], root: str
+) -> None:
+    node.use(*kind)
+    node.kubelet_root = root
+    node.start_pod("starting")
+    node.unmounted.add("starting")
+    node.start_pod("web")
+    before = contents(node.cluster.path)
+    vault, entry = node.back_up_volume()
+    assert entry.details["path"] == f"{root}/pods/web/volumes/{kind[1]}"
+    node.pods.clear()
+    shutil.rmtree(node.cluster.path)
+    (node.cluster.path / "lost+found").mkdir(parents=True)
+    restore = Restore(node.cluster, node, vault, entry)
+    restore.load()
+    assert restore.verify()["files"] == 5
+    assert contents(node.cluster.path) == before
+    assert not node.pods
+
+
+def test_unmounted_volume_needs_only_the_shipped_role(node: KubeletNode) -> None:
+    node.cluster.api.granted = load_permissions(READ_RBAC_FILE)
+    with pytest.raises(SourceFailed, match="no pod mounts docfast/uploads") as caught:
+        node.back_up_volume()
+    assert VOLUMES_RBAC_FILE in caught.value.hint
+    node.cluster.api.granted += load_permissions(VOLUMES_RBAC_FILE)
+    with node.cluster.source(node).open():
+        (leftover,) = node.pods
+    node.pods.append(leftover)  # as after a killed backup
+    assert node.back_up_volume()[1].details["files"] == 5
+    assert not node.pods
+
+
+def test_volume_that_is_unmounted_during_the_backup_fails_it(node: KubeletNode) -> None:
+    node.start_pod("web")
+    with node.cluster.source(node).open() as stream:
+        node.unmounted.add("web")
+        with pytest.raises(SourceFailed, match="was unmounted"):
+            stream.finish()
+
+
+def test_surviving_volume_is_filled_only_if_it_is_empty(node: KubeletNode) -> None:
+    restore = Restore(node.cluster, node, *node.back_up_volume(), survived=True)
+    (node.cluster.path / "invoices/newer").touch()
+    assert restore.load()["kept"]
+    assert (node.cluster.path / "invoices/newer").exists()
+    shutil.rmtree(node.cluster.path / "invoices")
+    restore.load()
+    assert restore.verify()["files"] == 5
+
+
+def test_load_starts_over_after_a_damaged_archive(node: KubeletNode) -> None:
+    vault, entry = node.back_up_volume()
+    shutil.rmtree(node.cluster.path / "invoices")
+    with pytest.raises(VerificationFailed, match="checksum"):
+        Restore(node.cluster, node, vault, replace(entry, sha256="0")).load()
+    (node.cluster.path / "of the damaged copy").touch()
+    restore = Restore(node.cluster, node, vault, entry)
+    restore.load(again=True)
+    assert restore.verify()["files"] == 5
+
+
+def test_pod_cannot_redirect_restored_files_to_the_node(node: KubeletNode, tmp_path: Path) -> None:
+    root, outside = node.cluster.path, tmp_path / "outside"
+    outside.mkdir()
+    (root / ".drkit-restore/files/swapped").mkdir(parents=True)
+    (root / ".drkit-restore/files/swapped/file").touch()
+    (root / "swapped").symlink_to(outside)
+    with pytest.raises(SourceFailed, match="symbolic links"):
+        node.pipe(volume_archive.publish_command(str(root), ()), [b"swapped/file\0"], size=13)
+    assert not list(outside.iterdir())
+
+
+@dataclass
+class Live:
+    """The commands, pointed at a running cluster whose volume was backed up."""
+
+    root: Path
+
+    def run(self, *arguments: str, expect: int = 0) -> Any:
+        result = CliRunner().invoke(app, [*arguments, "--json"], catch_exceptions=False)
+        assert result.exit_code == expect, result.output
+        return result.output if expect else json.loads(result.stdout)
+
+    def restore(self, *arguments: str, expect: int = 0) -> Any:
+        return self.run("restore", "--to", "live", "--only", SOURCE, *arguments, expect=expect)
+
+
+@pytest.fixture
+def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Live:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    node.start_pod("web")
+    vaults = Vaults(tmp_path)
+    target = Target(servers=[Server(name=node.name, address="127.0.0.1")])
+    config = vaults.config.model_copy(update={"clusters": {"live": target}})
+    source = replace(node.cluster.source(node), vaults=tuple(vaults))
+    assert BackupRun(config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=(source,))).complete
+    setup = CommandSetup(config, cast("Any", vaults), load_verifier(config), tmp_path)
+    api = connect(node.cluster.api.access)
+    for command in ("restore", "point_files"):
+        monkeypatch.setattr(f"drkit.cli.{command}.set_up", lambda _: setup)
+    monkeypatch.setattr("drkit.restore.nodes.cluster_api.AdminApi.api", lambda *_: api)
+    monkeypatch.setattr("drkit.restore.volumes.volume_steps.connect_node", lambda *_: node)
+    return Live(node.cluster.path)
+
+
+def test_one_folder_then_the_claim_is_restored_into_the_running_cluster(live: Live) -> None:
+    before = contents(live.root)
+    shutil.rmtree(live.root / "invoices")
+    (live.root / ".drkit-restore/of a killed restore").mkdir(parents=True)
+    assert live.restore("--path", ODD)["proofs_equal"]
+    assert list(contents(live.root)) == [ODD]
+    shutil.rmtree(live.root / "invoices")
+    live.restore("--path", "/invoices/2026/", "--path", ODD)
+    assert contents(live.root) == {name: value for name, value in before.items() if "/2026/" in name}
+    for _ in range(2):
+        assert not live.restore()["warnings"]
+    assert contents(live.root) == before
+    assert [path.name for path in live.root.iterdir()] == ["invoices"]
+
+
+def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
+    changed, deleted, added = (live.root / "invoices" / name for name in ("2026/1.pdf", "2026-draft", "new"))
+    changed.write_text("edited")
+    deleted.unlink()
+    added.touch()
+    assert "invoices/2026/1.pdf; nothing was changed" in live.restore(expect=14)
+    assert "--confirm" in live.restore("--volumes", "backup", expect=2)
+    assert not deleted.exists()
+    live.restore("--volumes", "existing")
+    assert (changed.read_text(), deleted.exists()) == ("edited", True)
+    (warning,) = live.restore("--volumes", "backup", "--confirm", "cluster")["warnings"]
+    assert "since the backup: invoices/new" in str(warning)
+    assert (changed.read_text(), added.exists()) == ("invoices/2026/1.pdf", True)
+
+
+def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
+    listed = live.run("points", "files", "latest", SOURCE, "--path", "invoices/2026")["files"]
+    assert len(listed) == 6
+    assert {file["path"]: (file["mode"], file["size"]) for file in listed}["invoices/2026/1.pdf"] == ("-rwsr-xr-x", 19)
+    assert SOURCE in live.run("points", "files", "latest", "volumes", expect=2)
+    extract = ("restore", "--into", str(tmp_path / "out"), "--only", SOURCE, "--path")
+    live.run(*extract, "invoices/202", expect=15)
+    live.run(*extract, "../etc", expect=2)
+    live.run(*extract, "invoices", "--only", "manifests", expect=2)
+    live.run(*extract, "invoices/2026")
+    (output,) = (tmp_path / "out").iterdir()
+    assert contents(output) == {name: value for name, value in contents(live.root).items() if "/2026/" in name}
+    assert (output / "invoices/2026/1.pdf").stat().st_mode & 0o7777 == 0o700

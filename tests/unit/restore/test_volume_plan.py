@@ -1,0 +1,140 @@
+"""Which claims keep their volume, which are filled from the backup, and in which order."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Any
+
+import pytest
+
+from drkit.cluster.volume_claims import NetworkVolume
+from drkit.common.errors import PreflightFailed, UsageError
+from drkit.providers.provider import ProviderVolume
+from drkit.restore.engine.step_details import PendingDataDetails
+from drkit.restore.engine.step_graph import RestorePlan, parse_plan
+from drkit.restore.objects.workload_dependencies import find_database_clients, find_database_references
+from drkit.restore.plan.cluster_plan import build_cluster_steps
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+from drkit.restore.servers.infrastructure import resources_for_plan
+from tests.unit.builders import source
+from tests.unit.restore.test_resolve_spec import (
+    MAIN,
+    REFERENCE,
+    config,
+    make_backup,
+    reference_sources,
+    resolve_restore,
+)
+
+HCLOUD = NetworkVolume(name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7")
+NFS = NetworkVolume(name="pv", claim="shop/data", dynamic=False)
+ON_OLD_SERVER = ProviderVolume(location="nbg1", server=1)
+TOMORROW = "2026-03-02T00:00:00Z"
+LOAD, DUMP, REATTACH = "load-volume shop/data", "load-dump shop/db", "reattach-volumes"
+
+
+def plan(
+    volume: NetworkVolume = HCLOUD,
+    now: ProviderVolume | None = ON_OLD_SERVER,
+    preset: str | None = "mariadb",
+    **options: Any,
+) -> RestorePlan:
+    details = {"entry": {"workload": "shop/db", "preset": preset}, "claims": ["data"], "services": ["sql"]}
+    backup = make_backup(
+        [*reference_sources(), source("volumes/shop/data"), source("command/shop/db", details=details)]
+    )
+    topology = {**backup.topology, "volumes": [asdict(volume)], "hetzner": {"servers": [{"id": 1}]}}
+    resolved = resolve_restore(
+        replace(backup, topology=topology, provider_volumes=lambda: {"7": now} if now else {}), **options
+    )
+    spec = resolved.spec
+    return parse_plan(
+        RestorePlan("new", build_cluster_steps(spec), (), resolved.warnings, spec.mode, request=spec.request).as_json()
+    )
+
+
+def before(restore: RestorePlan, step_id: str = "resume-workloads") -> set[str]:
+    needed = {step_id}
+    for step in reversed(restore.steps):
+        if step.id in needed:
+            needed.update(step.needs)
+    return needed
+
+
+def pending(restore: RestorePlan) -> PendingDataDetails:
+    return next(step.details for step in restore.steps if isinstance(step.details, PendingDataDetails))
+
+
+def detached(restore: RestorePlan) -> tuple[int, ...]:
+    target = config(server_type="cax11", image="x", location="nbg1").clusters["new-cluster"]
+    topology = {"volumes": [asdict(HCLOUD)], "hetzner": {"volumes": [{"id": 7, "name": "pv"}]}}
+    return resources_for_plan(restore, target, topology, "restore-1", []).volumes
+
+
+@pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
+def test_surviving_volume_is_reattached_after_fencing_and_never_overwritten(mode: str) -> None:
+    restore = plan(mode=mode)
+    assert before(restore) & {LOAD, DUMP, REATTACH} == {REATTACH}
+    assert "fence" in before(restore, REATTACH)
+    assert (pending(restore).claims, pending(restore).replaced_volumes) == ({("shop", "data")}, ())
+    assert detached(restore) == (7,)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"now": None},
+        {"volumes": "backup"},
+        {"expires": TOMORROW},
+        {"volume": replace(HCLOUD, driver="driver.longhorn.io")},
+        {"volume": replace(HCLOUD, cnpg=MAIN)},
+    ],
+)
+def test_backup_fills_a_new_volume_and_the_old_one_is_left_alone(options: dict[str, Any]) -> None:
+    restore = plan(**options)
+    assert before(restore) & {LOAD, DUMP, REATTACH} == {LOAD, DUMP}
+    assert before(restore, DUMP) & {LOAD, "fence"} == {LOAD}
+    assert (pending(restore).replaced_volumes, detached(restore)) == (("pv",), ())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"now": None, "volumes": "existing"}, "not found"),
+        ({"now": replace(ON_OLD_SERVER, server=99)}, "attached to server 99"),
+        ({"target": {**REFERENCE, "location": "hel1"}}, "is in nbg1"),
+        ({"target": {**REFERENCE, "provider": "ssh"}}, "cannot tell"),
+    ],
+)
+def test_older_data_is_not_used_silently(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(PreflightFailed, match=message):
+        plan(**options)
+
+
+def test_volume_without_a_backup_is_no_loss_if_it_survived() -> None:
+    volume = replace(HCLOUD, claim="docfast/uploads")
+    assert "will be empty" not in str(plan(volume).warnings)
+    assert "docfast/uploads has no backup and will be empty" in str(plan(volume, None).warnings)
+
+
+def test_shared_storage_and_applications_wait_for_the_fence() -> None:
+    assert "fence" in before(plan(NFS), LOAD)
+    assert "fence" in before(plan(NFS, volumes="backup"), "merge-files shop/data")
+    assert "fence" in before(plan(now=None, preset="sqlite"), DUMP)
+
+
+def test_rehearsal_cannot_write_to_live_data() -> None:
+    assert not before(plan(NFS, preset=None, expires=TOMORROW)) & {LOAD, DUMP}
+    for name in ("volumes/shop/data", "command/shop/db"):
+        with pytest.raises(UsageError, match="needs a copy of its workload"):
+            plan(only=(name,), expires=TOMORROW, namespaces=(("shop", "other"),))
+
+
+def test_clients_of_a_dumped_server_are_suspended() -> None:
+    def client(namespace: str, host: str) -> dict[str, Any]:
+        pod = {"spec": {"containers": [{"args": [f"mysql://{host}:3306"]}]}}
+        return {"kind": "Deployment", "metadata": {"namespace": namespace, "name": "web"}, "spec": {"template": pod}}
+
+    references = find_database_references((), (), (), pending(plan(now=None)).services)
+    clients = [client("shop", "sql"), client("blog", "sql"), client("admin", "sql.shop.svc")]
+    assert {namespace for _, namespace, _ in find_database_clients(clients, references, (), ())} == {"shop", "admin"}
