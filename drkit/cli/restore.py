@@ -127,8 +127,8 @@ def restore(
     from drkit.cli.restore_command import RestoreCommand, run_reap
     from drkit.cli.restore_table import check_table_options, run_table_restore
     from drkit.common.config.loader import find_config, load_config
-    from drkit.restore.databases.single_table import TableRequest
     from drkit.points.volume_files import parse_paths
+    from drkit.restore.databases.single_table import TableRequest
     from drkit.restore.request import RestoreRequest
 
     request = RestoreRequest(

@@ -48,6 +48,13 @@ def database_hosts(context: RestoreContext) -> tuple[str, ...]:
     return tuple(sorted({host for host in hosts if host and not host.startswith("/") and host not in _LOOPBACK_HOSTS}))
 
 
+def retry_command(plan: RestorePlan, source: str) -> str:
+    """Return the command that restores one of the plan's sources into the cluster once it runs."""
+    point = "".join(f" --point {planned.point}" for planned in plan.draws_on if planned.source == source)
+    renames = "".join(f" --namespace {old}={new}" for old, new in plan.request.namespaces)
+    return f"drkit restore --to {plan.target}{point} --only {source}{renames}"
+
+
 def parse_cluster_name(text: str) -> PostgresCluster:
     """Parse a CloudNativePG cluster name of the form ``NAMESPACE/NAME``."""
     namespace, _, name = text.partition("/")

@@ -45,6 +45,7 @@ _NODE_UNAVAILABLE = re.compile(
 # `cat` forwards stdin and signals the process group at EOF. The runtime starts the shell as a session leader (runc,
 # setsid), so that group contains only the shells, the program and `cat`.
 # The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
+# The second half waits for the first one likewise: a shell that has only just forked would lose the signal.
 # Only the program keeps stdout open: otherwise the runtime would never report its exit.
 _WATCHER_SCRIPT = """marker=$1; shift
 exec 3<&0 4>&2 </dev/null 2>/dev/null
@@ -52,9 +53,10 @@ trap : TERM
 : | {
   trap : TERM
   exec 5<&0 6>/proc/self/fd/0 </dev/null
-  { exec 6>&-; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
+  { exec 6>&-; echo ready; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
     echo ready >&6
     exec 5<&- 6>&-
+    read -r ready
     "$@" 2>&4 4>&-; status=$?
     trap '' TERM
     [ "$status" -ne 0 ] || printf %s "$marker"

@@ -90,7 +90,7 @@ _GENERATED_DEPENDENTS: Final = frozenset(
     }
 )
 """The kinds of an owner and of the dependents that Kubernetes creates for it."""
-_NODE_STORAGE: Final = ("local-path", "longhorn", "topolvm", "openebs", "rook", "linstor", "hostpath", "directpv")
+NODE_STORAGE: Final = ("local-path", "longhorn", "topolvm", "openebs", "rook", "linstor", "hostpath", "directpv")
 """Parts of the names of provisioners that keep data on the cluster's own disks."""
 _ADDRESS_FIELDS: Final = ("clusterIP", "clusterIPs")
 
@@ -150,7 +150,7 @@ def provisioner(obj: Object) -> str:
 
 def stores_on_nodes(provisioner_name: str) -> bool:
     """Return whether a provisioner's volumes are lost with the cluster's nodes."""
-    return any(part in provisioner_name for part in _NODE_STORAGE)
+    return any(part in provisioner_name for part in NODE_STORAGE)
 
 
 def was_chosen(obj: Object, field: str) -> bool:

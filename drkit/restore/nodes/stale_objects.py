@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.operations import Operation
-from drkit.cluster.manifests.restorable import RESTORE_RECORD, strip_generated_fields
+from drkit.cluster.manifests.restorable import RESTORE_RECORD, strip_generated_fields, unbind_claim
 from drkit.cluster.volume_claims import Claim, UncoveredVolume, find_uncovered_volumes
 from drkit.restore.objects.suspend_workloads import (
     controller_identity,
@@ -253,7 +253,7 @@ def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
     if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
         return None
     if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
-        return {**obj, "spec": {key: value for key, value in obj["spec"].items() if key != "volumeName"}}
+        return unbind_claim(obj)
     return obj
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.kube import fields
+from drkit.cluster.manifests.restorable import NODE_STORAGE
 from drkit.cluster.volume_claims import NetworkVolume
 from drkit.common.errors import PreflightFailed
 from drkit.restore.plan.rebuild_spec import HETZNER, LAB, MANIFESTS, PARTIAL, ArchiveSpec, DumpSpec, VolumeSpec
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
 
 HETZNER_DRIVER = "csi.hetzner.cloud"
-_NODE_DISK_DRIVERS = ("longhorn", "topolvm", "openebs", "rook", "linstor", "directpv")
 _USE_BACKUP = "to fill new volumes from the backup instead, add --volumes backup"
 
 
@@ -89,7 +89,7 @@ class VolumePlanner:
 
     def _keeps(self, volume: NetworkVolume, restored_clusters: Collection[str]) -> bool:
         is_copy = self._request.expires or self._target.provider == LAB
-        if is_copy or any(name in volume.driver for name in _NODE_DISK_DRIVERS):
+        if is_copy or any(name in volume.driver for name in NODE_STORAGE):
             return False
         if volume.cnpg and (self._mode == MANIFESTS or volume.cnpg in restored_clusters):
             reason = "PostgreSQL is restored from its backup"
@@ -178,4 +178,4 @@ class VolumePlanner:
 
 
 def _is_replaceable(volume: NetworkVolume) -> bool:
-    return volume.dynamic or any(name in volume.driver for name in (HETZNER_DRIVER, *_NODE_DISK_DRIVERS))
+    return volume.dynamic or any(name in volume.driver for name in (HETZNER_DRIVER, *NODE_STORAGE))

@@ -13,6 +13,7 @@ from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.common.text_format import join_truncated, printable
 from drkit.points.archive_reader import stream_archive
+from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_details import DumpDetails
 from drkit.restore.objects.suspend_workloads import resume_patch
@@ -45,9 +46,7 @@ class CommandSteps:
 
     def _load(self, call: StepCall) -> dict[str, Any]:
         plan, source = self._context.plan, self._context.sources[call.step.details.source]
-        point = next(planned.point for planned in plan.draws_on if planned.source == source.name)
-        renames = "".join(f" --namespace {old}={new}" for old, new in plan.request.namespaces)
-        retry = f"drkit restore --to {plan.target} --point {point} --only {source.name}{renames}"
+        retry = retry_command(plan, source.name)
         try:
             return self._load_and_compare(call, source, retry)
         except SourceFailed as error:

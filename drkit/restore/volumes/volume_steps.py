@@ -24,6 +24,7 @@ from drkit.common import process
 from drkit.common.config.sections import Server
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.points.archive_reader import ChecksumReader, open_checked
+from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_details import VolumeDetails
 from drkit.restore.plan import cluster_plan
@@ -71,6 +72,10 @@ class VolumeSteps:
     def _load(self, call: StepCall) -> dict[str, Any]:
         api, details = self._admin_api.api(call), call.step.details_as(VolumeDetails)
         source, claim_path = self._context.sources[details.source], _claim_path(_claim(call))
+        if get_if_exists(api, claim_path) is None:  # it was refused, so its pods cannot start either
+            retry = f"create the claim, then: {retry_command(self._context.plan, source.name)}"
+            call.partial(source.name, reason=f"claim {details.claim} not found", retry=retry)
+            return {"skipped": True}
         with self._open(call) as directory:
             node, path = directory.node, directory.path
             result = {"node": node.name, "path": path}
@@ -84,19 +89,23 @@ class VolumeSteps:
                         "stop what writes to it and move its files away, then continue with --resume",
                     )
                 call.warn(f"{source.name} is not loaded: its volume still has its files")
-                return {**result, "kept": True}
+                return {**result, "skipped": True}
             api.patch(claim_path, {"metadata": {"annotations": {LOADING: call.restore}}})
-            with open_checked(self._context.vaults[source.vault], source) as reader:
-                blocks = _report_progress(iter(lambda: reader.read(_BLOCK_BYTES), b""), call, source.size)
-                try:
-                    node.pipe(volume_archive.replace_command(path), blocks, size=source.size)
-                except SourceFailed as error:
-                    while not error.transient and reader.read(_BLOCK_BYTES):
-                        pass  # a damaged archive makes tar fail before its checksum is known
-                    raise
+            self._unpack(call, directory)
             directory.require_mounted()
         self._admin_api.api(call).patch(claim_path, {"metadata": {"annotations": {LOADING: None}}})
         return result
+
+    def _unpack(self, call: StepCall, directory: VolumeDirectory) -> None:
+        source = self._context.sources[call.step.details.source]
+        with open_checked(self._context.vaults[source.vault], source) as reader:
+            blocks = _report_progress(iter(lambda: reader.read(_BLOCK_BYTES), b""), call, source.size)
+            try:
+                directory.node.pipe(volume_archive.replace_command(directory.path), blocks, size=source.size)
+            except SourceFailed as error:
+                while not error.transient and reader.read(_BLOCK_BYTES):
+                    pass  # a damaged archive makes tar fail before its checksum is known
+                raise
 
     def _merge(self, call: StepCall) -> dict[str, Any]:
         request, source = self._context.plan.request, self._context.sources[call.step.details.source]
@@ -111,8 +120,8 @@ class VolumeSteps:
 
     def _verify(self, call: StepCall) -> dict[str, Any]:
         """Read the volume back as a backup would, and raise ``VerificationFailed`` if it differs."""
-        if any(call.results.get(need, {}).get("kept") for need in call.step.needs):
-            return {"kept": True}
+        if any(call.results.get(need, {}).get("skipped") for need in call.step.needs):
+            return {"skipped": True}
         source = self._context.sources[call.step.details.source]
         with self._open(call) as directory:
             actual = list_volume(directory.node, directory.path)

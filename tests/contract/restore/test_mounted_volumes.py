@@ -162,7 +162,7 @@ def test_volume_that_is_unmounted_during_the_backup_fails_it(node: KubeletNode) 
 def test_surviving_volume_is_filled_only_if_it_is_empty(node: KubeletNode) -> None:
     restore = Restore(node.cluster, node, *node.back_up_volume(), survived=True)
     (node.cluster.path / "invoices/newer").touch()
-    assert restore.load()["kept"]
+    assert restore.load()["skipped"]
     assert (node.cluster.path / "invoices/newer").exists()
     shutil.rmtree(node.cluster.path / "invoices")
     restore.load()

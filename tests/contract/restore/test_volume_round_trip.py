@@ -24,7 +24,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_details import NodeDetails, VolumeDetails
-from drkit.restore.engine.step_graph import Step
+from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.volumes import volume_steps
 from tests.contract.api_server import MemoryApi, memory_api, resource
@@ -146,7 +146,11 @@ class Restore:
     def __init__(
         self, cluster: Cluster, node: Node, vault: MemoryVault, entry: SourceEntry, *, survived: bool = False
     ) -> None:
-        context = type("Means", (), {"vaults": {"cluster": vault}, "sources": {entry.name: entry}})
+        context = type(
+            "Means",
+            (),
+            {"vaults": {"cluster": vault}, "sources": {entry.name: entry}, "plan": RestorePlan("new", (), ())},
+        )
         new = type("New", (), {"api": lambda *_: connect(cluster.api.access)})
         loader = volume_steps.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
         self._actions = loader.actions()
@@ -154,6 +158,8 @@ class Restore:
         details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1", survived=survived)
         step = Step("load-volume docfast/uploads", LOAD_VOLUME, "", (), details)
         self._call = StepCall(step, cast("Any", attempt), is_retry=False, results={}, task=RecordingReporter())
+
+        self.unrestored = self._call.unrestored
 
     def load(self, *, again: bool = False) -> Any:
         """Load the volume; ``again`` marks the step as started by an earlier attempt."""
@@ -275,6 +281,15 @@ def test_resume_recognizes_a_completely_loaded_volume(cluster: Cluster, here: No
     (cluster.path / "mine").write_text("somebody's")
     with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
         restore.load(again=True)
+
+
+def test_claim_that_was_refused_makes_the_restore_partial(cluster: Cluster, here: Node) -> None:
+    cluster.bind()
+    vault = MemoryVault("cluster")
+    restore = Restore(cluster, here, vault, store_source(vault, cluster.source(here)))
+    cluster.claim["metadata"]["name"] = "other"
+    restore.load()
+    assert [reason for _, reason, _ in restore.unrestored] == ["claim docfast/uploads not found"]
 
 
 def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -> None:

@@ -76,7 +76,7 @@ def test_surviving_volume_is_reattached_after_fencing_and_never_overwritten(mode
     restore = plan(mode=mode)
     assert before(restore) & {LOAD, DUMP, REATTACH} == {REATTACH}
     assert "fence" in before(restore, REATTACH)
-    assert (pending(restore).claims, pending(restore).replaced_volumes) == ({("shop", "data")}, ())
+    assert (pending(restore).claims, pending(restore).replaced_volumes) == (frozenset({("shop", "data")}), ())
     assert detached(restore) == (7,)
 
 
