@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from drkit.cluster import volume_claims
 from drkit.cluster.manifests import restorable
 from drkit.cluster.volume_mounts import build_mount_pod
 from drkit.restore.nodes import stale_objects
+from drkit.restore.objects.apply import apply
+from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_verification import verify_objects
 from tests.lab.planes import plane
 from tests.lab.waiting import until
 
@@ -25,7 +30,7 @@ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
 """
 
 
-def test_volume_is_recorded_and_its_temporary_pod_is_admitted_but_never_restored() -> None:
+def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored() -> None:
     with plane() as cluster:
         cluster.kubectl("create", "-f", "-", stdin=f"---{OBJECTS}")
         until(lambda: cluster.api.get(CLAIM)["status"]["phase"] == "Bound", every=0.2)
@@ -38,3 +43,14 @@ def test_volume_is_recorded_and_its_temporary_pod_is_admitted_but_never_restored
         for node in ("", "k3s-w1"):
             pod = cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
             assert restorable.skip_reason(pod, stale_objects.PODS)
+        exported = cluster.export()
+    with plane() as new, gather(exported.restorable) as objects:
+        replaced = partial(stale_objects.without_volumes, names={"pv"})
+        apply(new.api, objects, replaced)
+        assert not new.objects(volume_claims.VOLUMES)
+        assert not new.objects("/api/v1/pods")
+        assert "volumeName" not in new.api.get(CLAIM)["spec"]
+        new.kubectl("create", "-f", "-", stdin=OBJECTS.split("---")[1].replace("name: pv,", "name: replacement,"))
+        until(lambda: new.api.get(CLAIM)["status"]["phase"] == "Bound", every=0.2)
+        comparison = verify_objects(new.api, objects, transform=replaced)
+        assert not [kind for kind in comparison.kinds if kind.missing or kind.different]

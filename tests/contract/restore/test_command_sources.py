@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -108,3 +109,10 @@ def test_check_needs_the_pod_and_the_program(pod: CommandPod) -> None:
     pod.pod["metadata"]["ownerReferences"][0]["name"] = "db-admin-5f7"
     with pytest.raises(SourceFailed, match="shop/db has no running pod"):
         check("cat")
+
+
+def test_program_that_exits_at_once_ends_its_output(pod: CommandPod) -> None:
+    """The shells around it must not miss the signal that ends them."""
+    for _ in range(100):
+        with pod.execute("shop", "db-5f7-x", "db", [":"]) as running:
+            assert select.select([running], [], [], 60)[0]
