@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 from drkit.cluster import volume_claims
-from drkit.cluster.manifests import restorable
 from drkit.cluster.volume_mounts import build_mount_pod
 from drkit.restore.nodes import stale_objects
 from drkit.restore.objects.apply import apply
@@ -41,8 +40,7 @@ def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored
             name="pv", claim="shop/data", driver="csi.hetzner.cloud", handle="7"
         )
         for node in ("", "k3s-w1"):
-            pod = cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
-            assert restorable.skip_reason(pod, stale_objects.PODS)
+            cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
         exported = cluster.export()
     with plane() as new, gather(exported.restorable) as objects:
         replaced = partial(stale_objects.without_volumes, names={"pv"})

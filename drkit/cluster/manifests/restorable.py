@@ -122,6 +122,8 @@ def _skip_dependent(obj: Object, kind: Resource) -> str:
         group, owner_kind = fields.text(owner, "apiVersion").rpartition("/")[0], fields.text(owner, "kind")
         if not group and owner_kind in {"Pod", "Node"} and not obj.get("data"):
             return SkipRule.NODE_STATE
+        if (owner_kind, kind.kind) == ("PersistentVolumeClaim", "Pod"):  # it only mounts the volume for a backup
+            return SkipRule.NODE_STATE
         if (
             (kind.kind == "Pod" and (group or owner_kind in {"ReplicationController", "ReplicaSet"}))
             or (owner_kind, kind.kind) in _GENERATED_DEPENDENTS
