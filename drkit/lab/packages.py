@@ -77,7 +77,7 @@ def _install_once(name: str, unpack: Callable[[Path, Path], object]) -> Path:
 def install_postgresql(directory: Path) -> Path:
     """Install the PostgreSQL version of the lab's images, which cannot be moved later, and return its ``bin``."""
     if not (directory / "complete").exists():
-        _download_conda("PostgreSQL", ["postgresql 17.*"], directory)
+        _download_conda("PostgreSQL", ["postgresql 17.*"], directory, directory / "prefix")
         (directory / "complete").touch()
     return directory / "prefix/bin"
 
