@@ -35,6 +35,8 @@ nav:
   - Other tools: comparison.md
   - Back up:
       - A cluster: guides/backup.md
+      - Volumes: guides/volumes.md
+      - Other databases: guides/other-databases.md
       - Point-in-time recovery: guides/point-in-time-recovery.md
       - Storage Box: guides/storage-box.md
       - SSH access: guides/node-access.md
