@@ -33,7 +33,7 @@ drill: setup ## kill the lab's PostgreSQL primary and measure how long users wou
 PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup
 LAB_CORE := tests/lab/test_lab_cluster.py tests/lab/test_lab_workload.py
 
-test: lint ## what CI runs: lint, unit, contract and security tests, and the core of the lab
+test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
 	@$(PYTEST) --junit-xml=build/junit.xml -m 'not lab' tests/unit tests/contract tests/security
 	@if tools/engine; then \
@@ -42,7 +42,7 @@ test: lint ## what CI runs: lint, unit, contract and security tests, and the cor
 		echo 'NOT TESTED: the container lab, which needs Docker' >&2; \
 	fi
 
-test-all: lint fast lab ## run everything except disasters and drills
+test-all: lint docs fast lab ## run everything except disasters and drills
 
 fast: setup ## run the tests that need no cluster (choose with PYTEST_ARGS="tests/unit -k name")
 	@$(PYTEST) -m 'not lab' $(PYTEST_ARGS)
