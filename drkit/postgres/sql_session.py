@@ -284,10 +284,10 @@ class PsqlSession:
             raise self._exit_error() from error
 
     def _check_status(self, status: str, marker: str) -> None:
-        _, failed, state = status.split()
+        _, failed, *state = status.split()  # no SQLSTATE if the connection was lost
         message = list(iter(self._read_line, marker))
         if failed != "false":
-            raise StatementFailed("\n".join(message), state)
+            raise StatementFailed("\n".join(message), "".join(state), lost=not state)
 
     def cancel(self) -> None:
         """Terminate psql, which cancels the running statement."""
