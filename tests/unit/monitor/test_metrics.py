@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
+from drkit.backup.continuous.maintenance import ContinuousStatus
 from drkit.cli.main import app
 from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import NotDelivered, UsageError
@@ -54,7 +55,13 @@ def sample_status(**overrides: Any) -> StatusAssessment:
         JobFacts("backup/databases", "backup", failing=True, exit_code=3, began=BEGAN, ended="2026-03-01T12:01:00Z"),
     )
     restores = (RestoreFacts("spare", "r", "2026-03-01T02:00:00Z", "etcd", 96.2, 19800.0, finished=True),)
-    fields = {"jobs": jobs, "restores": restores, "drills": (kept(),), "escrow": EscrowFacts(None)}
+    fields = {
+        "jobs": jobs,
+        "restores": restores,
+        "drills": (kept(),),
+        "escrow": EscrowFacts(None),
+        "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),
+    }
     return assess_status(make_facts(*points, **{**fields, **overrides}))
 
 
@@ -97,6 +104,7 @@ def test_status_is_exported_as_metrics() -> None:
         metric_key("drkit_standing", verdict="at risk"): 1.0,
         metric_key("drkit_standing", verdict="safe"): 0.0,
         metric_key("drkit_escrow_timestamp_seconds"): 0.0,
+        metric_key("drkit_wal_lag_seconds", source="database/billing"): 31.0,
     }
     assert {key: metrics.get(key) for key in expected} == expected
     windows = {name for name, _ in metrics if name.startswith("drkit_drill_")}
