@@ -156,9 +156,7 @@ def _exists(site: Site, database: str) -> bool:
 
 def _is_loading(site: Site, database: str) -> bool:
     with site.connect("postgres") as server:
-        row = server.execute(
-            "select count(*) from pg_stat_activity where datname = %s and query like '/* drkit entry%%'", [database]
-        ).fetchone()
+        row = server.execute("select count(*) from pg_stat_progress_copy where datname = %s", [database]).fetchone()
     return row is not None and row[0] > 0
 
 
