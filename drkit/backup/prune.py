@@ -242,7 +242,8 @@ class PruneRun:
     def _without_foreign_rollbacks(self, listing: VaultListing) -> VaultListing:
         """Ignore other machines' rollback records if a prune key is configured.
 
-        A prune key means that the signing machine is not trusted to delete archives or to excuse missing ones.
+        A rollback record states that the user accepted a vault's return to an earlier state. With ``ssh.prune_key``,
+        the machine that runs backups is not trusted to delete archives or to accept their loss.
         """
         if self._config.vaults[listing.vault].ssh.prune_key is None:
             return listing

@@ -42,7 +42,8 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     - the newest complete point and the newest verified point;
     - the last complete copy of each source, or else its last partial copy, so that weeks of failures do not cost the
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
-    - the points around unaccepted shrinkage.
+    - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
+      ``drkit points accept`` (see ``shrinkage.py``).
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """

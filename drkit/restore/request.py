@@ -1,4 +1,4 @@
-"""What the user asked ``drkit restore`` to do, and what each safety switch means."""
+"""What the user asked ``drkit restore`` to do, and what each safety option means."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _OBJECT_PREFIX = "manifests/"
 class RestoreRequest:
     """The options of a restore. The plan carries this value to the steps, the journal and the report.
 
-    Without one of the first three switches, a restore refuses to start unless the old cluster is shown to be dead.
-    They take effect in the ``fence`` step (``traffic_cutover.py``).
+    Without ``replace``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is shown
+    to be dead. These options take effect in the ``fence`` step (``traffic_cutover.py``).
 
     Attributes:
         replace: power off every server of the old cluster *first*, after the preflight checks and before anything is
             created, and give their names to the new servers. The old servers are renamed, never deleted. The user must
-            type the cluster's name, and add one of the next two switches if a health URL still answers.
+            type the cluster's name, and add ``switch_off`` or ``old_is_dead`` if a health URL still answers.
         switch_off: power off the old servers *last*: after the data is restored and verified, before workloads resume.
         old_is_dead: skip every check of the old cluster, and the ``fence`` step. With ``replace``, an old server is
             still powered off when its name is taken.
@@ -95,7 +95,7 @@ class RestoreRequest:
         return tuple(dict.fromkeys(names))
 
     def resumed_with(self, later: RestoreRequest) -> RestoreRequest:
-        """Return this request plus the switches given with ``--resume``, which apply to that attempt only."""
+        """Return this request plus the options given with ``--resume``, which apply to that attempt only."""
         return dataclasses.replace(
             self,
             old_is_dead=self.old_is_dead or later.old_is_dead,

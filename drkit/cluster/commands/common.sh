@@ -1,4 +1,5 @@
 # Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $work/dump).
+# probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
 set -ef
 work=
 undo() { :; }

@@ -8,10 +8,11 @@ from importlib import resources
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:
-    """A kind of dump.
+    """The settings of the script that dumps and restores one kind of database.
 
     Attributes:
         name: empty for the user's own commands.
+        unit: what the database's records are called in counts and messages.
         images: the names of the images that keep such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
