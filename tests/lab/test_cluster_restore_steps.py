@@ -28,7 +28,7 @@ from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import PendingDataDetails
+from drkit.restore.engine.step_details import PendingDataDetails, StepDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
 from drkit.restore.nodes.node_steps import NodeSteps
@@ -146,9 +146,9 @@ class ActionRunner:
     results: dict[str, dict[str, Any]] = field(default_factory=dict)
     unrestored: list[tuple[str, str, str]] = field(default_factory=list)
 
-    def run(self, action: str) -> dict[str, Any]:
+    def run(self, action: str, details: StepDetails | None = None) -> dict[str, Any]:
         with PlainReporter().task(action) as task:
-            step = Step(action, action, "", details=PendingDataDetails())
+            step = Step(action, action, "", details=details or PendingDataDetails())
             call = StepCall(step, cast("Any", self.journal), is_retry=False, results=self.results, task=task)
             self.results[action] = dict(self.actions[action].run(call) or {})
             self.unrestored = call.unrestored

@@ -135,12 +135,14 @@ class StepAction:
     Attributes:
         run: an idempotent function. It may return JSON data without secrets for later steps.
         always_run: repeat the step in every attempt, because its effect may have been reverted since.
+        blocks_only_dependents: if the step fails, still run the steps that do not depend on it.
     """
 
     run: Callable[[StepCall], Mapping[str, Any] | None]
     group: ConcurrencyGroup | None = None
     _: KW_ONLY
     always_run: bool = False
+    blocks_only_dependents: bool = False
 
 
 def ready_steps(
@@ -212,7 +214,7 @@ class PlanExecutor:
     def run(self) -> None:
         """Run all steps that are not done yet, retrying transient errors.
 
-        After a failure, running steps may finish but no new ones start.
+        After a failure, running steps may finish but no new ones start; but see ``blocks_only_dependents``.
 
         Raises:
             DrkitError: one or more steps failed; see ``combine_errors``.
@@ -224,7 +226,7 @@ class PlanExecutor:
             try:
                 while True:
                     running_ids = [step.id for step in running.values()]
-                    for step in ready_steps(self._steps, self._done, running_ids, self._groups) if not errors else ():
+                    for step in ready_steps(self._startable(errors), self._done, running_ids, self._groups):
                         running[pool.submit(self._run_step, step)] = step
                     if not running:
                         break
@@ -238,6 +240,14 @@ class PlanExecutor:
                 raise
         if errors:
             raise combine_errors(errors)
+
+    def _startable(self, failed: Collection[str]) -> list[Step]:
+        if any(self._stops_all(step) for step in self._steps if step.id in failed):
+            return []
+        return [step for step in self._steps if step.id not in failed]
+
+    def _stops_all(self, failed: Step) -> bool:
+        return process.is_stopping() or not self._actions[failed.action].blocks_only_dependents
 
     def _collect(
         self, running: dict[Future[Mapping[str, Any]], Step], finished: Iterable[Future[Mapping[str, Any]]]
@@ -266,7 +276,8 @@ class PlanExecutor:
             call, result = self._run_with_retries(step)
         except BaseException as error:
             # Set here rather than in the main thread, so that steps waiting for a retry give up immediately.
-            self._failed.set()
+            if self._stops_all(step):
+                self._failed.set()
             status = journal.INTERRUPTED if process.is_stopping() else journal.FAILED
             message = error.message if isinstance(error, DrkitError) else type(error).__name__
             self._attempt.write(step=step.id, status=status, error=message)

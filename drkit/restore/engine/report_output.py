@@ -61,7 +61,7 @@ class _Page:
     def _summary(self) -> Iterator[str]:
         report = self._report
         if report.verified:
-            yield '<p class="state good">Restored; all fingerprints match.</p>'
+            yield f'<p class="state good">Restored; {_format_comparison(report)}.</p>'
         elif report.finished:
             yield '<p class="state bad">Partially restored.</p>'
         else:
@@ -345,7 +345,13 @@ def _format_result(report: RestoreReport) -> str:
     if report.unrestored:
         count = len(report.unrestored)
         return f"partially restored to {report.plan.target} in {report.seconds:.1f} s; items not restored: {count}"
-    return f"restored to {report.plan.target} in {report.seconds:.1f} s; all fingerprints match"
+    return f"restored to {report.plan.target} in {report.seconds:.1f} s; {_format_comparison(report)}"
+
+
+def _format_comparison(report: RestoreReport) -> str:
+    if report.differing_objects:
+        return f"Kubernetes objects that differ from the backup: {report.differing_objects}, see the warnings"
+    return "all fingerprints match"
 
 
 def report_path(report: RestoreReport) -> Path:

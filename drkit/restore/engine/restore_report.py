@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 KILLED = "killed"
 """The status of an attempt or step that ended without recording one."""
+DIFFERING_OBJECTS = "differing_objects"
+"""The key under which a step's result counts the Kubernetes objects that differ from the backup."""
 
 _NEAREST_SAMPLES = 5
 """An estimate is the median of this many earlier runs: the closest in size, then the newest."""
@@ -106,10 +108,11 @@ class RestoreReport:
     finished: bool
     """Whether all steps were completed, in full or partially."""
     unrestored: tuple[UnrestoredItem, ...] = ()
+    differing_objects: int = 0
 
     @property
     def verified(self) -> bool:
-        """Whether everything was restored and all fingerprints match."""
+        """Whether everything was restored and the fingerprints of the data match."""
         return self.finished and not self.unrestored
 
     @property
@@ -133,6 +136,7 @@ class RestoreReport:
             "draws_on": [asdict(source) for source in self.plan.draws_on],
             "proofs_equal": self.verified,
             "partial": [asdict(item) for item in self.unrestored],
+            "differing_objects": self.differing_objects,
             "rto_seconds": self.seconds,
             "roles_made": list(self.roles_created),
             "warnings": list(self.warnings),
@@ -177,6 +181,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         old_records=messages.old_records(),
         finished=any(attempt.status == journal.FINISHED for attempt in attempts),
         unrestored=history.unrestored,
+        differing_objects=sum(result.get(DIFFERING_OBJECTS, 0) for result in history.results.values()),
     )
 
 

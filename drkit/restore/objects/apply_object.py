@@ -148,6 +148,9 @@ class ObjectApplier:
             raise ApplyRejected("the existing object is being deleted", transient=True)
         if live is not None:
             desired = workarounds.keep_live_fields(self.api, entry, desired, live)
+            if "status" in desired and "status" in live and has_controller_status(live):
+                # Without a status subresource, applying the object would overwrite the controller's newer status.
+                desired = {**desired, "status": live["status"]}
             if desired == desired_state(entry.kind, live):
                 return ApplyResult(ApplyAction.UNCHANGED)
         try:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from drkit.points.descriptor import SourceEntry
+    from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
-    from drkit.restore.engine.step_graph import RestorePlan
     from drkit.restore.objects.apply import ApplySummary
     from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
     from drkit.restore.objects.object_verification import ObjectVerification
@@ -61,7 +61,7 @@ def find_missing(objects: SpooledObjects, comparison: ObjectVerification) -> lis
 
 def report_comparison(
     call: StepCall,
-    plan: RestorePlan,
+    context: RestoreContext,
     objects: SpooledObjects,
     comparison: ObjectVerification,
     refused: Mapping[ObjectEntry, str],
@@ -69,8 +69,8 @@ def report_comparison(
     """Make the step partial if objects are refused or missing, and warn about each unexplained difference."""
     missing = dict.fromkeys(find_missing(objects, comparison), "not found in the restored cluster")
     for entry, reason in {**missing, **refused}.items():
-        call.partial(str(entry), reason=reason, retry=_retry_command(plan, entry))
-    rebuilt = plan.mode == MANIFESTS and not plan.request.namespaces
+        call.partial(str(entry), reason=reason, retry=_retry_command(context, entry))
+    rebuilt = context.plan.mode == MANIFESTS and not context.plan.request.namespaces
     explained: Counter[str] = Counter()
     for result in comparison.kinds:
         explained.update(result.explained)
@@ -91,8 +91,10 @@ def report_comparison(
         call.note(f"objects with expected differences, by rule: {counts}")
 
 
-def _retry_command(plan: RestorePlan, entry: ObjectEntry) -> str:
+def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
+    plan = context.plan
     if plan.request.expires or plan.request.namespaces:
         return "fix the cause and repeat the restore"
     point = next((source.point for source in plan.draws_on if source.source == SOURCE), "latest")
-    return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector])
+    accept = [] if context.sources[SOURCE].ok else ["--accept-incomplete"]
+    return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector, *accept])

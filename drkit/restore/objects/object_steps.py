@@ -24,6 +24,7 @@ from drkit.restore.context import database_hosts, parse_cluster_name, planned_da
 from drkit.restore.databases.cnpg_clone import create_or_clone
 from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
 from drkit.restore.engine.step_details import PendingDataDetails, PostgresDetails
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
@@ -218,7 +219,7 @@ class ObjectSteps:
         """Return the actions by name."""
         return {
             cluster_plan.APPLY: StepAction(self._apply),
-            cluster_plan.POSTGRES: StepAction(self._create_postgres),
+            cluster_plan.POSTGRES: StepAction(self._create_postgres, blocks_only_dependents=True),
             cluster_plan.OWNERS: StepAction(self._attach_owners),
             cluster_plan.PATCHES: StepAction(self._patch),
             cluster_plan.OBJECTS: StepAction(self._verify),
@@ -246,13 +247,14 @@ class ObjectSteps:
         for message in self._backup.warnings:
             call.warn(message)
         object_report.report_applied(call, objects, result)
+        counts = {"applied": result.applied, "equal": result.equal, "left_out": result.left_out}
         if self._fresh:
             object_report.report_unreadable(call, self._backup.source)
         else:  # a partial restore has no verification step
             # Owners have had no time to generate their objects.
             comparison = verify_objects(api, replace(objects, skipped=()), None, transform)
-            object_report.report_comparison(call, self._context.plan, objects, comparison, refused)
-        counts = {"applied": result.applied, "equal": result.equal, "left_out": result.left_out}
+            object_report.report_comparison(call, self._context, objects, comparison, refused)
+            counts[DIFFERING_OBJECTS] = comparison.differing
         return {**counts, "left": len(result.left), _REFUSED: [entry.selector for entry in refused]}
 
     def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
@@ -294,12 +296,18 @@ class ObjectSteps:
         for warning in replacement.warnings:
             call.warn(f"{postgres}: {warning}")
         created = create_or_clone(api, self._context, call, postgres, replacement)
-        for pooler in self._backup.of_kinds(stale_objects.POOLERS):
-            spec, metadata = pooler.get("spec") or {}, pooler["metadata"]
-            if ((spec.get("cluster") or {}).get("name"), metadata["namespace"]) == (postgres.name, postgres.namespace):
-                path = stale_objects.POOLERS.object_path(metadata["namespace"], metadata["name"])
-                api.apply(path, suspend(pooler), dry_run=False)
-        return created
+        return {**created, _REFUSED: [entry.selector for entry in self._create_poolers(api, postgres)]}
+
+    def _create_poolers(self, api: KubeApi, postgres: PostgresCluster) -> Collection[ObjectEntry]:
+        """Create a Cluster's Poolers, suspended, and return those that were refused."""
+        objects = self._backup.load()
+        poolers = [
+            entry
+            for entry in objects.entries
+            if (entry.kind.group, entry.kind.kind, entry.namespace) == (_CNPG_GROUP, "Pooler", postgres.namespace)
+            and fields.text(objects.load(entry), "spec", "cluster", "name") == postgres.name
+        ]
+        return _try_apply(api, replace(objects, entries=poolers), suspend, in_use=True)[1] if poolers else ()
 
     def _dependents(self, *, cnpg_owned: bool) -> list[owners.Dependent]:
         return [
@@ -343,13 +351,22 @@ class ObjectSteps:
             kinds = set(read_export.exported_kinds(self._backup.source.details).values())
             objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
         comparison = self._compare(api, objects, lambda obj: self._comparable(obj, admit), refused)
-        object_report.report_comparison(call, self._context.plan, objects, comparison, refused)
+        object_report.report_comparison(call, self._context, objects, comparison, refused)
         counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
-        return {"equal": comparison.equal, "nodes": names, "objects": counts, "operators": operators}
+        return {
+            "equal": comparison.equal,
+            "nodes": names,
+            "objects": counts,
+            "operators": operators,
+            DIFFERING_OBJECTS: comparison.differing,
+        }
 
     def _wait_for_operators(self, api: KubeApi, call: StepCall) -> list[str]:
-        """Wait for the backed-up operators and return the names of those that are ready."""
-        entries = [entry for entry in self._backup.load().entries if entry.phase is ApplyPhase.OPERATORS]
+        """Wait for the restored operators and return the names of those that are ready."""
+        objects, admit = self._backup.load(), self._admission_filter(call)
+        entries = [
+            entry for entry in objects.entries if entry.phase is ApplyPhase.OPERATORS and admit(objects.load(entry))
+        ]
         unready = readiness.wait_for_operators(api, entries, _OPERATORS_SECONDS)
         for entry, reason in unready.items():
             call.warn(f"{entry}: {reason}, after {_OPERATORS_SECONDS:.0f} s of waiting")

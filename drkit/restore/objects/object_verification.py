@@ -76,7 +76,12 @@ class ObjectVerification:
     @property
     def equal(self) -> bool:
         """Whether a rule explains every difference."""
-        return self.complete and not any(kind.different or kind.omitted for kind in self.kinds)
+        return self.complete and not self.differing
+
+    @property
+    def differing(self) -> int:
+        """The number of objects that differ without an explanation, or that were left out and not replaced."""
+        return sum(len(kind.different) + len(kind.omitted) for kind in self.kinds)
 
     def as_json(self) -> dict[str, Any]:
         return {"complete": self.complete, "equal": self.equal, "kinds": [asdict(kind) for kind in self.kinds]}

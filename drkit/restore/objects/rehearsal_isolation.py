@@ -10,7 +10,7 @@ A rehearsal must not run scheduled jobs, request certificates, write to backups 
 - Custom resources get no status, because it may identify external resources of the live cluster.
 - Volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
 - Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
-- Inside the live cluster, ingresses and routes are dropped, and LoadBalancer Services become ClusterIP.
+- Inside the live cluster, ingresses and routes are dropped, and Services lose load balancers and external IPs.
 """
 
 from __future__ import annotations
@@ -115,7 +115,8 @@ class RehearsalFilter:
             return _with_spec(obj, {key: value for key, value in _spec(obj).items() if key not in _CNPG_BACKUP_FIELDS})
         if group == _HELM:
             return _without_resolvers(obj)
-        if self.in_live_cluster and kind == "Service" and _spec(obj).get("type") == "LoadBalancer":
+        exposed = _spec(obj).get("type") == "LoadBalancer" or _spec(obj).get("externalIPs")
+        if self.in_live_cluster and kind == "Service" and exposed:
             return _with_spec(obj, _as_cluster_ip(_spec(obj)))
         return self._restrict_containers(obj) if kind in _POD_KINDS else obj
 

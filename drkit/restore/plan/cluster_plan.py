@@ -400,12 +400,11 @@ class _StepBuilder:
                 f"resume applications and poolers, but not CronJobs; the rehearsal expires at {self._request.expires}"
             )
         resumed = self._add(RESUME_WORKLOADS, title, before, details=ResumeDetails(empty_volumes=spec.empty_volumes))
-        if spec.patches:
-            self._add(PATCHES, "apply the declared patches again", (resumed,))
+        patched = self._add(PATCHES, "apply the declared patches again", (resumed,)) if spec.patches else resumed
         if spec.manifests is not None:
             title = "compare all objects with the backup; check that nodes and operators are ready"
             details = StepDetails(source=spec.manifests.source, size=spec.manifests.size)
-            self._add(OBJECTS, title, (resumed,), details=details)
+            self._add(OBJECTS, title, (patched,), details=details)
         serving, via = (resumed,), ""
         if spec.balancer:
             serving = (self._add(BALANCER, "move floating IPs; wait for healthy load balancer targets", serving),)

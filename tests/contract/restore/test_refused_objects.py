@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from drkit.restore.engine.step_details import PostgresDetails
+from drkit.restore.objects.rehearsal_isolation import RehearsalFilter
 from tests.contract.api_server import CONFIG_MAPS, resource
-from tests.contract.restore.test_owner_references import add, restoring, site
+from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 
 if TYPE_CHECKING:
+    import pytest
+
     from tests.contract.cluster_site import ClusterSite
 
 __all__ = ["site"]
@@ -45,7 +49,48 @@ def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
     with restoring(site) as work:
         work.run("apply")
         site.api.objects[services.path][0]["spec"]["ports"][0]["nodePort"] = 31000
-        work.run("objects")
+        assert work.run("objects")["differing_objects"] == 1
     assert [item[:2] for item in work.unrestored] == [
         ("fields of core/services shop/web", "spec.ports[0].nodePort changed")
     ]
+
+
+def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
+    site: ClusterSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.restore.objects.object_steps.create_or_clone", lambda *_: {})  # no operator runs here
+    poolers = resource("poolers", "Pooler", CLUSTERS.group)
+    site.api.resources.append(poolers)
+    site.api.stale["example.com/v1"] = "no endpoints"
+    add(site.api, CLUSTERS, "db")
+    site.api.objects[CLUSTERS.path][0]["spec"] = {"instances": 1}
+    for name in ("bad", "good"):
+        add(site.api, poolers, name)
+        site.api.objects[poolers.path][-1]["spec"] = {"cluster": {"name": "db"}, "instances": 2, "pgbouncer": {}}
+    with restoring(site) as work:
+        site.api.fail("poolers/bad[?]", status=422, times=100, body=b'{"message": "invalid"}')
+        work.run("apply")
+        work.run("postgres", PostgresDetails(cluster="shop/db"))
+        assert [pooler["spec"]["instances"] for pooler in site.api.objects[poolers.path]] == [0]
+        work.run("objects")
+    [(what, reason, retry)] = work.unrestored
+    assert (what, reason) == ("Pooler shop/bad", "invalid")
+    assert retry.endswith("/bad --accept-incomplete")
+
+
+def test_status_that_a_live_controller_wrote_is_kept(site: ClusterSite) -> None:
+    add(site.api, SEALED, "web")
+    live = site.api.objects[SEALED.path][0]
+    live.update(spec={"size": 1}, status={"id": "old"})
+    with restoring(site, "partial") as work:
+        live.update(spec={"size": 2}, status={"id": "new"})
+        live["metadata"]["managedFields"] = [{"manager": "operator", "fieldsV1": {"f:status": {}}}]
+        work.run("apply")
+    [restored] = site.api.objects[SEALED.path]
+    assert (restored["spec"], restored["status"]) == ({"size": 1}, {"id": "new"})
+
+
+def test_rehearsal_does_not_share_an_external_address_with_the_live_service() -> None:
+    spec = {"type": "ClusterIP", "ports": [{"port": 80}]}
+    service = {"apiVersion": "v1", "kind": "Service", "spec": {**spec, "externalIPs": ["192.0.2.1"]}}
+    assert RehearsalFilter(in_live_cluster=True)(service) == {**service, "spec": spec}

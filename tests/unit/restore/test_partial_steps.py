@@ -14,8 +14,9 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import execute_plan
-from drkit.restore.engine.executor import StepAction, StepCall
+from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall
 from drkit.restore.engine.report_output import report_path, save_report
+from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
 from drkit.restore.engine.step_graph import RestorePlan, Step
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.usefixtures("own_programs")
 
 
-def _attempt(first: Callable[[StepCall], None], second: Callable[[StepCall], None]) -> RestoreReport:
+def _attempt(first: Callable[[StepCall], dict[str, int] | None], second: Callable[[StepCall], None]) -> RestoreReport:
     plan = RestorePlan("spare", (Step("a", "a", "", ()), Step("b", "b", "", ("a",))), ())
     work = SimpleNamespace(prepare=lambda *_: nullcontext({"a": StepAction(first), "b": StepAction(second)}))
     return execute_plan(plan, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
@@ -59,3 +60,28 @@ def test_items_of_a_failed_run_are_dropped_when_the_step_succeeds() -> None:
     with pytest.raises(RestoreFailed):
         _attempt(_fail, _fail)
     assert _attempt(lambda _: None, lambda _: None).verified
+
+
+def test_differing_objects_reach_the_verdict_after_a_resume() -> None:
+    with pytest.raises(RestoreFailed):
+        _attempt(lambda _: {DIFFERING_OBJECTS: 2}, _fail)
+    report = _attempt(_fail, lambda _: None)
+    assert report.as_json()["differing_objects"] == 2
+    for suffix in (".txt", ".html"):
+        text = report_path(report).with_suffix(suffix).read_text()
+        assert "differ from the backup: 2" in text
+        assert "fingerprints match" not in text
+
+
+def test_failure_can_block_only_the_dependent_steps() -> None:
+    ran: list[str] = []
+    serial = ConcurrencyGroup("serial", 1)
+    actions = {
+        "fail": StepAction(_fail, serial, blocks_only_dependents=True),
+        "run": StepAction(lambda call: ran.append(call.step.id), serial),
+    }
+    steps = Step("db", "fail", "", ()), Step("files", "run", "", ()), Step("dns", "run", "", ("db", "files"))
+    work = SimpleNamespace(prepare=lambda *_: nullcontext(actions))
+    with pytest.raises(RestoreFailed, match="db: connection lost"):
+        execute_plan(RestorePlan("spare", steps, ()), work, None, SystemClock(), PlainReporter(), save_report)
+    assert ran == ["files"]
