@@ -101,7 +101,7 @@ class CommandPod:
         assert not report.problems
         return entry
 
-    def restore(self, entry: SourceEntry, mode: str = PARTIAL, **options: Any) -> list[str]:
+    def restore(self, entry: SourceEntry, mode: str = PARTIAL, *, is_retry: bool = False, **options: Any) -> list[str]:
         """Run the restore step, and return the reasons why it was partial."""
         step = Step(LOAD_DUMP, LOAD_DUMP, "", (), DumpDetails(workload="shop/db", source=entry.name))
         sources = (PlannedSource(entry.name, "point", 0, 0),)
@@ -112,8 +112,9 @@ class CommandPod:
             sources={entry.name: entry},
         )
         attempt: Any = SimpleNamespace(write=lambda **record: self.warnings.append(str(record)))
-        call = StepCall(step, attempt, is_retry=False, results={}, task=RecordingReporter())
-        CommandSteps(context, cast("Any", SimpleNamespace(api=lambda _: self))).actions()[LOAD_DUMP].run(call)
+        call = StepCall(step, attempt, is_retry=is_retry, results={}, task=RecordingReporter())
+        steps = CommandSteps(context, cast("Any", SimpleNamespace(api=lambda _: self)))
+        self.result: Any = steps.actions()[LOAD_DUMP].run(call)
         return [reason for _, reason, _ in call.unrestored]
 
 

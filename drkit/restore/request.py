@@ -101,5 +101,5 @@ class RestoreRequest:
             old_is_dead=self.old_is_dead or later.old_is_dead,
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.accept_incomplete),
-            accept_data_loss=self.accept_data_loss or later.accept_data_loss,
+            accept_data_loss=later.accept_data_loss,
         )

@@ -79,8 +79,8 @@ class WorkloadPod:
     def preset(self) -> Preset:
         return PRESETS[self.entry.preset]
 
-    def claims(self) -> list[str]:
-        """Return the names of the claims that may hold the dumped data."""
+    def data_volumes(self) -> set[str]:
+        """Return the names of the pod's volumes that may hold the dumped data."""
         mounts = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
         if self.entry.path:
             above = [
@@ -90,10 +90,11 @@ class WorkloadPod:
         elif self.preset.is_server:
             data = [mount for mount in mounts if mount["mountPath"].startswith(("/var/lib/m", "/data", "/bitnami"))]
             mounts = data or mounts
-        claims = pod_claims(self.pod)
-        names = {claims[mount["name"]] for mount in mounts if mount["name"] in claims}
-        names |= {claims[device["name"]] for device in fields.items(self.container, "volumeDevices")}
-        return sorted(names)
+        return {mount["name"] for mount in (*mounts, *fields.items(self.container, "volumeDevices"))}
+
+    def claims(self) -> list[str]:
+        """Return the names of the claims that may hold the dumped data."""
+        return sorted({claim for volume, claim in pod_claims(self.pod).items() if volume in self.data_volumes()})
 
     def replaced_claims(self) -> list[str]:
         """Return the claims that need no other backup: those of a database server that no other container mounts."""

@@ -95,6 +95,13 @@ fi
 shift
 exec "$@"
 """
+# A cluster restore cannot suspend every pod either, but it has to work on nodes without nosymfollow.
+_IF_SUPPORTED_SCRIPT = r"""
+confine=$1 path=$2
+shift 2
+unshare --mount sh -c "$confine" sh "$path" true </dev/null 2>/dev/null || exec "$@"
+exec unshare --mount sh -c "$confine" sh "$path" "$@"
+"""
 
 
 def archive_command(path: str) -> list[str]:
@@ -114,7 +121,8 @@ def first_entry_command(path: str) -> list[str]:
 
 def replace_command(path: str) -> list[str]:
     """Return the command that deletes everything in an unused volume, then extracts the archive on stdin."""
-    return ["sh", "-c", f"{_PREAMBLE}{_CONTENTS} -delete && {_UNPACK}", "sh", path]
+    confined = ["sh", "-c", _IF_SUPPORTED_SCRIPT, "sh", _NO_SYMLINKS_SCRIPT, path]
+    return [*confined, "sh", "-c", f"{_PREAMBLE}{_CONTENTS} -delete && {_UNPACK}", "sh", path]
 
 
 def subset_command(path: str, names: Sequence[str]) -> list[str]:

@@ -319,7 +319,7 @@ def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
         if restore.unrestored:
             text = f"the last restore to {restore.target} ({restore.started}) was partial"
             yield StatusFinding(f"restore/{restore.target}", NOTE, text, f"see the report of restore {restore.restore}")
-        elif not restore.finished:
+        elif not (restore.finished or restore.unverified):
             text = f"the last restore to {restore.target} ({restore.started}) did not finish"
             yield StatusFinding(
                 f"restore/{restore.target}", NOTE, text, f"drkit restore --to {restore.target} --resume"

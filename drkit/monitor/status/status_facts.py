@@ -113,6 +113,16 @@ class RestoreFacts:
     finished: bool
     unrestored: int = 0
     """The number of items that a restore which ran to its end could not restore."""
+    unverified: int = 0
+    """The number of sources that it restored, but could not verify."""
+
+    @property
+    def outcome(self) -> str:
+        if self.unrestored:
+            return "PARTIAL"
+        if self.unverified:
+            return "not verified"
+        return "verified" if self.finished else "NOT FINISHED"
 
 
 @dataclass(frozen=True)
@@ -348,6 +358,7 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         max(ages, default=None),
         document.get("proofs_equal") is True,
         unrestored=len(fields.items(document, "partial")) if _ran_to_end(document) else 0,
+        unverified=len(document.get("unverified") or ()) if _ran_to_end(document) else 0,
     )
 
 

@@ -225,7 +225,7 @@ def _restores_table(assessment: StatusAssessment) -> StatusTable:
         (
             restore.target,
             format_ago(assessment, restore.started),
-            "verified" if restore.finished else "PARTIAL" if restore.unrestored else "NOT FINISHED",
+            restore.outcome,
             format_duration(restore.seconds),
             "" if restore.oldest is None else format_age(restore.oldest),
             restore.mode,

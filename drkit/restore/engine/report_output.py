@@ -62,6 +62,8 @@ class _Page:
         report = self._report
         if report.verified:
             yield f'<p class="state good">Restored; {_format_comparison(report)}.</p>'
+        elif report.finished and not report.unrestored:
+            yield f'<p class="state bad">Restored; {_format_comparison(report)}.</p>'
         elif report.finished:
             yield '<p class="state bad">Partially restored.</p>'
         else:
@@ -349,9 +351,12 @@ def _format_result(report: RestoreReport) -> str:
 
 
 def _format_comparison(report: RestoreReport) -> str:
-    if report.differing_objects:
-        return f"Kubernetes objects that differ from the backup: {report.differing_objects}, see the warnings"
-    return "all fingerprints match"
+    counts = {
+        "sources not verified": len(report.unverified),
+        "Kubernetes objects that differ from the backup": report.differing_objects,
+    }
+    problems = ", ".join(f"{label}: {count}" for label, count in counts.items() if count)
+    return f"{problems}, see the warnings" if problems else "all fingerprints match"
 
 
 def report_path(report: RestoreReport) -> Path:

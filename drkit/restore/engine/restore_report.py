@@ -25,6 +25,8 @@ KILLED = "killed"
 """The status of an attempt or step that ended without recording one."""
 DIFFERING_OBJECTS = "differing_objects"
 """The key under which a step's result counts the Kubernetes objects that differ from the backup."""
+UNVERIFIED = "unverified"
+"""The key under which a step's result names a source that it restored, but could not show to match the backup."""
 
 _NEAREST_SAMPLES = 5
 """An estimate is the median of this many earlier runs: the closest in size, then the newest."""
@@ -109,11 +111,12 @@ class RestoreReport:
     """Whether all steps were completed, in full or partially."""
     unrestored: tuple[UnrestoredItem, ...] = ()
     differing_objects: int = 0
+    unverified: tuple[str, ...] = ()
 
     @property
     def verified(self) -> bool:
         """Whether everything was restored and the fingerprints of the data match."""
-        return self.finished and not self.unrestored
+        return self.finished and not self.unrestored and not self.unverified
 
     @property
     def started(self) -> str:
@@ -137,6 +140,7 @@ class RestoreReport:
             "proofs_equal": self.verified,
             "partial": [asdict(item) for item in self.unrestored],
             "differing_objects": self.differing_objects,
+            "unverified": list(self.unverified),
             "rto_seconds": self.seconds,
             "roles_made": list(self.roles_created),
             "warnings": list(self.warnings),
@@ -181,6 +185,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         old_records=messages.old_records(),
         finished=any(attempt.status == journal.FINISHED for attempt in attempts),
         unrestored=history.unrestored,
+        unverified=tuple(result[UNVERIFIED] for result in history.results.values() if UNVERIFIED in result),
         differing_objects=sum(result.get(DIFFERING_OBJECTS, 0) for result in history.results.values()),
     )
 

@@ -32,7 +32,7 @@ from drkit.restore.request import FROM_BACKUP
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from drkit.restore.plan.rebuild_spec import CnpgClusterSpec, MachineSpec, RebuildSpec
+    from drkit.restore.plan.rebuild_spec import CnpgClusterSpec, DumpSpec, MachineSpec, RebuildSpec
 
 
 NETWORK = "network"
@@ -318,22 +318,28 @@ class _StepBuilder:
         return tuple(last_ids)
 
     def _add_dumps(self, before: tuple[str, ...], *, fenced: bool) -> tuple[str, ...]:
-        last_ids: dict[str, tuple[str]] = {}  # one at a time for each workload, because a load may restart its pod
-        for dump in self._spec.dumps:
+        added: dict[str, DumpSpec] = {}
+        for dump in sorted(self._spec.dumps, key=lambda dump: dump.stage):
             if fenced == (dump.needs_fence and self._spec.mode != PARTIAL):
                 details = DumpDetails(workload=dump.workload, source=dump.archive.source, size=dump.archive.size)
                 title, name = f"load the dump in a pod of {dump.workload}", dump.archive.source.partition("/")[2]
-                needs = last_ids.get(dump.workload, before)
-                last_ids[dump.workload] = (self._add(LOAD_DUMP, title, needs, name, details),)
-        return tuple(step for (step,) in last_ids.values())
+                # One at a time for each workload, because a load may restart its pod.
+                earlier = [
+                    step for step, other in added.items() if other.stage < dump.stage or other.workload == dump.workload
+                ]
+                added[self._add(LOAD_DUMP, title, (*before, *earlier), name, details)] = dump
+        return tuple(added)
 
     def _add_fenced_data(self, before: tuple[str, ...]) -> tuple[str, ...]:
-        """Add the steps that touch storage or start applications which the old cluster had too."""
+        """Add the steps that touch storage or start applications which the old cluster had too.
+
+        Each needs the fence directly: a resumed restore repeats the fence, but not the completed steps after it.
+        """
         volumes = [volume for volume in self._spec.kept_volumes if volume.driver == HETZNER_DRIVER]
         if volumes and self._spec.provider == HETZNER:
             title = "take over Hetzner volumes: " + ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
             details = ReattachDetails(ids=tuple(int(volume.handle) for volume in volumes))
-            before = (self._add(REATTACH, title, before, details=details),)
+            before += (self._add(REATTACH, title, before, details=details),)
         before += self._add_volumes(before, fenced=True)
         return before + self._add_dumps(before, fenced=True)
 

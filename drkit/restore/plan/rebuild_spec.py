@@ -84,6 +84,7 @@ class DumpSpec:
 
     Attributes:
         needs_fence: the workload must not run beside the old cluster: it is an application, or may use an old volume.
+        stage: lower stages are loaded first, because the workloads of higher ones may be their clients.
     """
 
     workload: str
@@ -91,6 +92,7 @@ class DumpSpec:
     claims: tuple[str, ...]
     services: tuple[str, ...]
     needs_fence: bool
+    stage: int
 
 
 @dataclass(frozen=True)

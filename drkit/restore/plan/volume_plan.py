@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 
 HETZNER_DRIVER = "csi.hetzner.cloud"
+_DUMP_STAGES = {"": 1, "sqlite": 2}
+"""Database servers come first, then the user's commands, then applications."""
 _USE_BACKUP = "to fill new volumes from the backup instead, add --volumes backup"
 
 
@@ -81,6 +83,7 @@ class VolumePlanner:
                 self._warn(f"{source.name} is skipped: its dump is not loaded")
         if is_full:
             self._add_empty()
+        self._plan.empty = list(dict.fromkeys(self._plan.empty))
         return self._plan
 
     def _rename(self, name: str) -> str:
@@ -130,12 +133,16 @@ class VolumePlanner:
             )
         return True
 
+    def _has_no_replacement(self, claim: str) -> bool:
+        old = self._old.get(claim)
+        return old is not None and old.name in self._plan.replaced and not _is_replaceable(old)
+
     def _add_files(self, source: SourceEntry) -> None:
         claim = source.name.partition("/")[2]
         old, kept = self._old.get(claim), claim in self._plan.kept
         if old and kept and old.driver == HETZNER_DRIVER:
             self._warn(f"{source.name} is not loaded: Hetzner volume {old.handle} has newer data; {_USE_BACKUP}")
-        elif old and old.name in self._plan.replaced and not _is_replaceable(old):
+        elif old and self._has_no_replacement(claim):
             self._warn(f"{source.name} is skipped: nothing provisions a replacement for the static volume {old.name}")
             self._plan.empty.append(claim)
         else:
@@ -152,6 +159,13 @@ class VolumePlanner:
                 f"{source.name} is not loaded: {kept[0]} keeps its volume, which has newer data;"
                 f" to load it anyway, restore with --only {source.name} afterwards"
             )
+            filled = {volume.claim for volume in self._plan.volumes}
+            for claim in sorted(set(claims) - set(kept) - filled):
+                self._warn(f"the volume {claim} will be empty, because {source.name} is not loaded")
+                self._plan.empty.append(claim)
+        elif static := [claim for claim in claims if self._has_no_replacement(claim)]:
+            self._warn(f"{source.name} is skipped: nothing provisions a replacement for the volume of {static[0]}")
+            self._plan.empty += static
         elif self._request.expires and not preset.name:
             self._warn(f"{source.name} is skipped: in a rehearsal, its restore command could write to a live system")
         else:
@@ -163,6 +177,7 @@ class VolumePlanner:
                     services=tuple(self._rename(f"{namespace}/{name}") for name in source.details["services"]),
                     needs_fence=not preset.is_server
                     or any(name.startswith(f"{namespace}/") for name in self._plan.kept),
+                    stage=_DUMP_STAGES.get(preset.name, 0),
                 )
             )
 

@@ -15,6 +15,7 @@ from drkit.common.text_format import join_truncated, printable
 from drkit.points.archive_reader import stream_archive
 from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.restore_report import UNVERIFIED
 from drkit.restore.engine.step_details import DumpDetails
 from drkit.restore.objects.suspend_workloads import resume_patch
 from drkit.restore.plan import cluster_plan
@@ -26,12 +27,14 @@ if TYPE_CHECKING:
     from drkit.points.descriptor import SourceEntry
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.step_graph import RestorePlan
     from drkit.restore.nodes.cluster_api import AdminApi
 
 
 _START_SECONDS = 600.0
 _POLL_SECONDS = 2.0
 _MAX_SHOWN = 5
+_NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
 
 
 class CommandSteps:
@@ -42,7 +45,8 @@ class CommandSteps:
 
     def actions(self) -> dict[str, StepAction]:
         """Return the actions by name."""
-        return {cluster_plan.LOAD_DUMP: StepAction(self._load, cluster_plan.CONCURRENCY_GROUPS[cluster_plan.LOAD_DUMP])}
+        group = cluster_plan.CONCURRENCY_GROUPS[cluster_plan.LOAD_DUMP]
+        return {cluster_plan.LOAD_DUMP: StepAction(self._load, group, blocks_only_dependents=True)}
 
     def _load(self, call: StepCall) -> dict[str, Any]:
         plan, source = self._context.plan, self._context.sources[call.step.details.source]
@@ -52,7 +56,9 @@ class CommandSteps:
         except SourceFailed as error:
             if error.transient:
                 raise
-            if not plan.request.accept_data_loss:  # the clients would start on an empty database
+            # On the first run, --accept-data-loss is about the volumes that the plan names, not about this failure.
+            is_accepted = plan.request.accept_data_loss and call.is_retry
+            if plan.mode != PARTIAL and not is_accepted:  # the clients would be resumed on an empty database
                 hint = "fix the cause and continue with --resume, or go on without it: --resume --accept-data-loss"
                 raise RestoreFailed(f"{source.name}: {error.message}", hint) from error
             call.partial(source.name, reason=error.message, retry=retry)
@@ -62,6 +68,7 @@ class CommandSteps:
         api, entry, plan = self._admin_api.api(call), self._entry(call, source), self._context.plan
         is_new = plan.mode != PARTIAL or bool(plan.request.objects)
         pod = _start_workload(api, entry) if is_new else find_workload_pod(api, entry)
+        _require_own_storage(pod, plan)
         pod.load(
             lambda write: stream_archive(self._context.vaults[source.vault], source, write, call.task),
             size=source.size,
@@ -69,7 +76,7 @@ class CommandSteps:
         )
         if entry.commands:
             call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
-            return {}
+            return {UNVERIFIED: source.name}
         actual = pod.count()
         missing = [
             f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
@@ -77,6 +84,8 @@ class CommandSteps:
             if actual.get(table, -1) < count
         ]
         if missing and (pod.preset.exact or source.details["counts"].keys() - actual.keys()):
+            if not any(actual.values()):
+                raise SourceFailed(f"empty after the load: {join_truncated(missing, _MAX_SHOWN)}")
             call.partial(source.name, reason=join_truncated(missing, _MAX_SHOWN), retry=retry)
         elif missing:
             call.warn(f"{source.name}: {join_truncated(missing, _MAX_SHOWN)}; the rest may have expired")
@@ -84,7 +93,7 @@ class CommandSteps:
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
             api.delete(path, uid=pod.pod["metadata"]["uid"])
-        return {pod.preset.unit: sum(actual.values())}
+        return {pod.preset.unit: sum(actual.values()), **({UNVERIFIED: source.name} if missing else {})}
 
     def _entry(self, call: StepCall, source: SourceEntry) -> CommandSourceConfig:
         """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
@@ -93,6 +102,16 @@ class CommandSteps:
             if (configured.source, configured.preset) == (source.name, entry.preset):
                 entry = configured
         return entry.model_copy(update={"workload": call.step.details_as(DumpDetails).workload})
+
+
+def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
+    """Keep a copy of a workload from overwriting the original's data, which is newer and may be in use."""
+    if plan.mode == PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values():
+        return  # the user has confirmed that the original is overwritten
+    shared = _NETWORK_STORAGE | {"hostPath"} if plan.mode == PARTIAL else _NETWORK_STORAGE
+    for volume in fields.items(pod.pod, "spec", "volumes"):
+        if volume["name"] in pod.data_volumes() and shared & volume.keys():
+            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
 
 
 def _start_workload(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:

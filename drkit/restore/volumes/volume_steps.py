@@ -26,10 +26,11 @@ from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.points.archive_reader import ChecksumReader, open_checked
 from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.restore_report import UNVERIFIED
 from drkit.restore.engine.step_details import VolumeDetails
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
-from drkit.restore.request import FROM_BACKUP
+from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.restore.volumes.merge_files import format_names, merge_files
 
 if TYPE_CHECKING:
@@ -72,9 +73,7 @@ class VolumeSteps:
     def _load(self, call: StepCall) -> dict[str, Any]:
         api, details = self._admin_api.api(call), call.step.details_as(VolumeDetails)
         source, claim_path = self._context.sources[details.source], _claim_path(_claim(call))
-        if get_if_exists(api, claim_path) is None:  # it was refused, so its pods cannot start either
-            retry = f"create the claim, then: {retry_command(self._context.plan, source.name)}"
-            call.partial(source.name, reason=f"claim {details.claim} not found", retry=retry)
+        if self._report_missing_claim(call):
             return {"skipped": True}
         with self._open(call) as directory:
             node, path = directory.node, directory.path
@@ -96,6 +95,15 @@ class VolumeSteps:
         self._admin_api.api(call).patch(claim_path, {"metadata": {"annotations": {LOADING: None}}})
         return result
 
+    def _report_missing_claim(self, call: StepCall) -> bool:
+        """Make the step partial and return True if its claim does not exist."""
+        if get_if_exists(self._admin_api.api(call), _claim_path(_claim(call))) is not None:
+            return False
+        details = call.step.details_as(VolumeDetails)
+        retry = f"create the claim, then: {retry_command(self._context.plan, details.source)}"
+        call.partial(details.source, reason=f"claim {details.claim} not found", retry=retry)
+        return True
+
     def _unpack(self, call: StepCall, directory: VolumeDirectory) -> None:
         source = self._context.sources[call.step.details.source]
         with open_checked(self._context.vaults[source.vault], source) as reader:
@@ -108,6 +116,8 @@ class VolumeSteps:
                 raise
 
     def _merge(self, call: StepCall) -> dict[str, Any]:
+        if self._report_missing_claim(call):
+            return {"skipped": True}
         request, source = self._context.plan.request, self._context.sources[call.step.details.source]
         prefer = FROM_BACKUP if request.expires else request.volumes  # a rehearsal's namespace is its own
         with self._open(call) as directory:
@@ -116,7 +126,7 @@ class VolumeSteps:
         call.note(f"{source.name}: files restored: {count}")
         if others:
             call.warn(f"{source.name}: kept what was added or changed since the backup: {format_names(others)}")
-        return {"files": count}
+        return {"files": count, **({UNVERIFIED: source.name} if others and prefer == KEEP_EXISTING else {})}
 
     def _verify(self, call: StepCall) -> dict[str, Any]:
         """Read the volume back as a backup would, and raise ``VerificationFailed`` if it differs."""

@@ -47,6 +47,7 @@ def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, t
     pod.restore(entry)
     assert new.read_bytes() == old.read_bytes()
     assert "cannot verify" in pod.warnings[0]
+    assert pod.result == {"unverified": entry.name}
 
 
 @pytest.mark.parametrize(("script", "message"), [("echo half; echo broken >&2; exit 7", "broken"), (":", "is empty")])
@@ -57,10 +58,11 @@ def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str,
 
 def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandPod) -> None:
     entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo refused >&2; false"]})
-    with pytest.raises(RestoreFailed, match="refused"):
-        pod.restore(entry)
-    (reason,) = pod.restore(entry, accept_data_loss=True)
-    assert "refused" in reason
+    for is_retry in (False, True):
+        with pytest.raises(RestoreFailed, match="refused"):
+            pod.restore(entry, MANIFESTS, is_retry=is_retry, accept_data_loss=not is_retry)
+    assert "refused" in pod.restore(entry, MANIFESTS, is_retry=True, accept_data_loss=True)[0]
+    assert "refused" in pod.restore(entry)[0]  # a running cluster has no clients that wait
 
 
 def back_up_rows(pod: CommandPod, path: Path, rows: int) -> SourceEntry:
@@ -116,3 +118,22 @@ def test_program_that_exits_at_once_ends_its_output(pod: CommandPod) -> None:
     for _ in range(100):
         with pod.execute("shop", "db-5f7-x", "db", [":"]) as running:
             assert select.select([running], [], [], 60)[0]
+
+
+def test_database_that_stays_empty_stops_the_restore(pod: CommandPod, tmp_path: Path) -> None:
+    full, empty = (back_up_rows(pod, tmp_path / "db", rows) for rows in (5, 0))
+    with pytest.raises(RestoreFailed, match="empty after the load"):
+        pod.restore(replace(empty, details=full.details), MANIFESTS)
+
+
+def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp_path: Path) -> None:
+    entry = back_up_rows(pod, tmp_path / "db", 5)
+    (tmp_path / "db").unlink()
+    pod.pod["spec"]["volumes"] = [{"name": "data", "nfs": {"server": "nas", "path": "/live"}}]
+    with pytest.raises(RestoreFailed, match="shares its volume data"):
+        pod.restore(entry, MANIFESTS)
+    pod.pod["spec"]["volumes"] = [{"name": "data", "hostPath": {"path": "/live"}}]
+    assert "shares its volume data" in pod.restore(entry, namespaces=(("live", "shop"),))[0]
+    assert not (tmp_path / "db").exists()
+    assert not pod.restore(entry)
+    assert pod.result == {"rows": 5}

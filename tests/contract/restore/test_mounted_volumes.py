@@ -10,7 +10,9 @@ import json
 import os
 import shlex
 import shutil
+import tarfile
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -33,10 +35,10 @@ from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.memory_vault import MemoryVault, store_source
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.directory_node import DirectoryNode
+from tests.lab.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.nodes.remote_process import WatchedProcess
@@ -191,6 +193,21 @@ def test_pod_cannot_redirect_restored_files_to_the_node(node: KubeletNode, tmp_p
     assert not list(outside.iterdir())
 
 
+def test_pod_cannot_redirect_the_load_of_a_volume(node: KubeletNode, tmp_path: Path) -> None:
+    root, outside = node.cluster.path, tmp_path / "outside"
+    outside.mkdir()
+    archive = tarfile.TarInfo("./swapped/file").tobuf().ljust(tarfile.RECORDSIZE, b"\0")
+
+    def blocks() -> Iterator[bytes]:
+        until(lambda: not list(root.iterdir()))
+        (root / "swapped").symlink_to(outside)
+        yield archive
+
+    with pytest.raises(SourceFailed, match="symbolic links"):
+        node.pipe(volume_archive.replace_command(str(root)), blocks(), size=len(archive))
+    assert not list(outside.iterdir())
+
+
 @dataclass
 class Live:
     """The commands, pointed at a running cluster whose volume was backed up."""
@@ -248,7 +265,10 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
     assert "invoices/2026/1.pdf; nothing was changed" in live.restore(expect=14)
     assert "--confirm" in live.restore("--volumes", "backup", expect=2)
     assert not deleted.exists()
-    live.restore("--volumes", "existing")
+    report = live.restore("--volumes", "existing")
+    assert (report["proofs_equal"], report["unverified"]) == (False, [SOURCE])
+    for suffix in (".html", ".txt"):
+        assert "; sources not verified: 1" in Path(report["report"]).with_suffix(suffix).read_text()
     assert (changed.read_text(), deleted.exists()) == ("edited", True)
     (warning,) = live.restore("--volumes", "backup", "--confirm", "cluster")["warnings"]
     assert "since the backup: invoices/new" in str(warning)
@@ -268,3 +288,8 @@ def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
     (output,) = (tmp_path / "out").iterdir()
     assert contents(output) == {name: value for name, value in contents(live.root).items() if "/2026/" in name}
     assert (output / "invoices/2026/1.pdf").stat().st_mode & 0o7777 == 0o700
+
+
+def test_missing_claim_makes_the_restore_of_its_files_partial(live: Live, node: KubeletNode) -> None:
+    node.cluster.claim["metadata"]["name"] = "other"
+    assert "claim docfast/uploads not found" in live.restore(expect=3)

@@ -10,7 +10,8 @@ import pytest
 from drkit.cluster.volume_claims import NetworkVolume
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.providers.provider import ProviderVolume
-from drkit.restore.engine.step_details import PendingDataDetails
+from drkit.restore.engine.executor import ready_steps
+from drkit.restore.engine.step_details import PendingDataDetails, ResumeDetails
 from drkit.restore.engine.step_graph import RestorePlan, parse_plan
 from drkit.restore.objects.workload_dependencies import find_database_clients, find_database_references
 from drkit.restore.plan.cluster_plan import build_cluster_steps
@@ -37,11 +38,12 @@ def plan(
     volume: NetworkVolume = HCLOUD,
     now: ProviderVolume | None = ON_OLD_SERVER,
     preset: str | None = "mariadb",
+    others: tuple[Any, ...] = (),
     **options: Any,
 ) -> RestorePlan:
     details = {"entry": {"workload": "shop/db", "preset": preset}, "claims": ["data"], "services": ["sql"]}
     backup = make_backup(
-        [*reference_sources(), source("volumes/shop/data"), source("command/shop/db", details=details)]
+        [*reference_sources(), *others, source("volumes/shop/data"), source("command/shop/db", details=details)]
     )
     topology = {**backup.topology, "volumes": [asdict(volume)], "hetzner": {"servers": [{"id": 1}]}}
     resolved = resolve_restore(
@@ -138,3 +140,30 @@ def test_clients_of_a_dumped_server_are_suspended() -> None:
     references = find_database_references((), (), (), pending(plan(now=None)).services)
     clients = [client("shop", "sql"), client("blog", "sql"), client("admin", "sql.shop.svc")]
     assert {namespace for _, namespace, _ in find_database_clients(clients, references, (), ())} == {"shop", "admin"}
+
+
+def dump(name: str, preset: str | None, *claims: str) -> Any:
+    details = {"entry": {"workload": f"shop/{name}", "preset": preset}, "claims": claims, "services": []}
+    return source(f"command/shop/{name}", details=details)
+
+
+def test_resumed_restore_starts_no_workload_before_the_fence_is_repeated() -> None:
+    restore = plan(others=(dump("app", "sqlite"), dump("cache", "redis")))
+    for interrupted in ("load-dump shop/cache", "load-dump shop/app", "resume-workloads"):
+        done = before(restore, interrupted) - {"fence", interrupted}
+        assert [step.id for step in ready_steps(restore.steps, done, (), {})] == ["fence"]
+
+
+def test_application_starts_after_the_databases_that_it_may_use() -> None:
+    restore = plan(others=(dump("app", "sqlite"), dump("custom", None), dump("sql", "mysql")))
+    assert "load-dump shop/sql" in before(restore, "load-dump shop/custom")
+    assert "load-dump shop/custom" in before(restore, "load-dump shop/app")
+
+
+def test_lost_claim_of_a_skipped_dump_counts_as_data_loss() -> None:
+    restore = plan(others=(dump("mongo", "mongodb", "data", "local"),))
+    assert "shop/local" in restore.details_of("resume-workloads", ResumeDetails)[0].empty_volumes
+
+
+def test_rehearsal_does_not_wait_for_a_server_that_gets_no_volume() -> None:
+    assert DUMP not in before(plan(NFS, expires=TOMORROW))
