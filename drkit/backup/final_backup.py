@@ -34,8 +34,15 @@ _SWITCHED = f"""select datname from pg_database d join pg_db_role_setting s on s
 # Other roles' sessions show no backend_type without pg_read_all_stats.
 _CLIENTS = """select pid from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()
    and usename is not null and coalesce(backend_type, 'client backend') = 'client backend'"""
+# The session's own value may come from drkit's role, and then says nothing about other clients.
+_IS_READ_ONLY = f"""select current_database(), bool_or(split_part(setting, '=', 2)::bool)
+  from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid, unnest(s.setconfig) as setting
+ where datname = current_database() and s.setrole = 0 and split_part(setting, '=', 1) = '{_NAME}'"""  # noqa: S608 - a constant
+# TRUNCATE, CREATE and DROP count no rows, but change the files.
 _WRITES = """select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint,
- (select count(*) from pg_prepared_xacts where database = current_database()) from pg_stat_user_tables"""
+ (select sum(relfilenode::bigint)::bigint from pg_class where relpersistence <> 't'),
+ (select count(*) from pg_prepared_xacts where database = current_database()) from pg_stat_all_tables
+ where schemaname !~ '^pg_' or relname in ('pg_largeobject', 'pg_largeobject_metadata')"""
 _DISCONNECT_SECONDS = 60.0
 
 
@@ -51,10 +58,8 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         writes = {}
         for source in databases:
             with _session(source) as session:
-                ((name, default),) = session.execute(
-                    f"select current_database(), reset_val from pg_settings where name = '{_NAME}'"  # noqa: S608 - a constant
-                )
-                if default == "off":
+                ((name, is_read_only),) = session.execute(_IS_READ_ONLY)
+                if not is_read_only:
                     switched.append(source)
                     session.execute(f"alter database {quote_identifier(name)} set {_NAME} = '{_VALUE}'")
                 writes[source.name] = _disconnect_and_count(source, session)
@@ -135,9 +140,9 @@ def _disconnect(source: _Database, session: SqlSession) -> None:
         process.pause(0.2)
 
 
-def _disconnect_and_count(source: _Database, session: SqlSession) -> int:
+def _disconnect_and_count(source: _Database, session: SqlSession) -> tuple[int, int]:
     _disconnect(source, session)
-    ((rows, prepared),) = session.execute(_WRITES)
+    ((rows, files, prepared),) = session.execute(_WRITES)
     if prepared:
         raise SourceFailed(f"{source.name} has prepared transactions", "finish them first; see pg_prepared_xacts")
-    return int(rows)
+    return int(rows), int(files)

@@ -216,13 +216,33 @@ def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) ->
     assert shop.restored() == ["after the dump"]
 
 
-def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: Shop) -> None:
+@pytest.mark.parametrize(
+    "write", ["insert into notes (note) values ('forced')", "truncate notes", "select lo_from_bytea(0, 'forced')"]
+)
+def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: Shop, write: str) -> None:
     with (
         pytest.raises(BackupFailed, match="not final"),
         final_backup.read_only(configured_sources(shop.archive.config)),
     ):
-        shop.sql("begin read write", "insert into notes (note) values ('forced')", "commit")
+        shop.sql("begin read write", write, "commit")
     shop.write("open again")
+
+
+def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> None:
+    shop.sql("alter role current_user set default_transaction_read_only = on")
+    with final_backup.read_only(configured_sources(shop.archive.config)):
+        pass
+    shop.sql("begin read write", "alter role current_user reset default_transaction_read_only", "commit")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("after the final backup")
+
+
+def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: Shop) -> None:
+    shop.sql("alter database shop set default_transaction_read_only = on")
+    with final_backup.read_only(sources := configured_sources(shop.archive.config)):
+        pass
+    assert final_backup.reopen(sources) == []
+    assert shop.sql("show default_transaction_read_only") == "on"
 
 
 def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
