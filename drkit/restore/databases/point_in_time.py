@@ -206,7 +206,10 @@ class PointInTimeRecovery:
             sources = []
             for source, name in {**choice.databases, **databases}.items():
                 if self._is_selected(source) and name in present:
-                    sources.append(self._dump(scratch, source, name, directory))
+                    entry = self._dump(scratch, source, name, directory)
+                    # The planner recognizes the databases of CloudNativePG by this detail.
+                    instance = {"instance": RECOVERED} if cluster else {}
+                    sources.append(replace(entry, details={**entry.details, **instance}))
                 elif self._is_selected(source) and (self._request.only or not cluster):
                     self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
             details: dict[str, Any] = {"passwords": True}
