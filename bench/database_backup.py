@@ -111,7 +111,7 @@ def _ratios_including_init(results: Results) -> list[Figure]:
         borgmatic_seconds = [
             record["seconds"] + record[CREATED]
             for record in results.raw
-            if (record["what"], record["who"]) == (FIRST, against)
+            if (record["what"], record.get("who")) == (FIRST, against)
         ]
         values = [
             seconds / other for seconds, other in zip(results.seconds(FIRST, "drkit"), borgmatic_seconds, strict=False)

@@ -63,7 +63,11 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         stack.callback(shutil.rmtree, box.storage / directory.name, ignore_errors=True)
         run(_drkit(own, "backup"), dict(os.environ))
         loaded = load_config(directory / "drkit.json")
-        yield own, WalArchive(loaded, open_vaults(loaded), PlainReporter())
+        vaults = open_vaults(loaded)
+        for vault in vaults.values():
+            # Later measurements wait until sshd has no session left.
+            stack.callback(vars(vault)["_ssh"].close)
+        yield own, WalArchive(loaded, vaults, PlainReporter())
 
 
 def _drkit(own: Testbed, *arguments: str) -> list[str]:

@@ -72,7 +72,7 @@ PLACEHOLDERS: Final = (
         "application's namespace",
         "docfast",
         r"(?<=--namespace )docfast|(?<=-n )docfast|(?<=manifests/)docfast|(?<==)docfast(?=-(?:before|copy))|"
-        r"(?<=namespace )docfast(?=-(?:before|copy))",
+        r"(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|copy))",
     ),
     Placeholder("application", "docfast", rf"(?<![\w/'-])docfast(?=-api)|(?<![\w/'-])docfast{_NAME_END}"),
     Placeholder("server", "k3s-mgr", rf"(?<![\w-])k3s-mgr{_NAME_END}"),

@@ -37,6 +37,8 @@ UNTRANSLATABLE_CHARACTER = "22P05"
 
 PSQL_ARGUMENTS = ("--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--no-password")
 _BLOCK = 64 * 1024
+_MAX_ROW_BYTES = 2**30
+"""PostgreSQL cannot send a longer row."""
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
 _SERVER_FAILURES = ("08", "53", "57", "58", "XX")
@@ -300,6 +302,7 @@ class PsqlSession:
         return self._read_raw_line().decode(errors="replace")
 
     def _read_raw_line(self) -> bytes:
+        length = 0
         while not self._lines:
             block = os.read(self._running.fileno(), _BLOCK)
             if not block:
@@ -308,6 +311,9 @@ class PsqlSession:
             if self._bytes_left < 0:
                 raise StatementFailed(f"psql returned more than {MAX_OUTPUT_BYTES} bytes for one statement")
             self._rest.append(block)
+            length += len(block)
+            if length > _MAX_ROW_BYTES:
+                raise StatementFailed(f"psql returned more than {_MAX_ROW_BYTES} bytes in one row")
             if b"\n" in block:
                 *lines, rest = b"".join(self._rest).split(b"\n")
                 self._lines.extend(lines)

@@ -223,7 +223,7 @@ def test_run_without_databases_keeps_the_recorded_sources() -> None:
 
 def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod must not be able to fill drkit's memory with an endless line."""
-    monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 100)
+    monkeypatch.setattr("drkit.postgres.sql_session._MAX_ROW_BYTES", 100)
     running = FakePsql(lambda _: "x" * 1000, ends=True)
     with pytest.raises(StatementFailed, match="more than 100 bytes"):
         PsqlSession(running, running.abort, running.abort).scan([TableScan(statement="copy t to '/dev/null'")])
