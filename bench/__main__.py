@@ -53,12 +53,11 @@ class Scale:
     rows: int
     """Rows in the large table of each of the two databases; 4.5 million give a dump of 0.45 GB."""
     archives: int
-    helps: int
+    help_runs: int
     objects: tuple[int, int]
     """Number of Kubernetes objects for the comparison, and for the memory measurement."""
-    probing: float
-    """Seconds of each round of probes."""
-    patience: float
+    probe_seconds: float
+    idle_timeout: float
     """Maximum seconds to wait for an idle machine before each run."""
     quick: bool = False
     kills: int = 20
@@ -69,25 +68,25 @@ def _choose_scale(arguments: argparse.Namespace) -> Scale:
     idle_timeout = arguments.patience
     if arguments.quick:
         return Scale(
-            arguments.rounds or 1,
-            10_000,
+            rounds=arguments.rounds or 1,
+            rows=10_000,
             archives=6,
-            helps=1,
+            help_runs=1,
             objects=(500, 1000),
-            probing=3,
+            probe_seconds=3,
             kills=1,
             quick=True,
-            patience=0 if idle_timeout is None else idle_timeout,
+            idle_timeout=0 if idle_timeout is None else idle_timeout,
         )
     return Scale(
-        arguments.rounds or 3,
-        4_500_000,
+        rounds=arguments.rounds or 3,
+        rows=4_500_000,
         archives=500,
-        helps=10,
+        help_runs=10,
         objects=(5_000, 20_000),
-        probing=15,
+        probe_seconds=15,
         kills=arguments.rounds or 20,
-        patience=20 if idle_timeout is None else idle_timeout,
+        idle_timeout=20 if idle_timeout is None else idle_timeout,
     )
 
 
@@ -113,7 +112,7 @@ def _run_benchmarks(
         point_in_time.measure_restore(testbed, results, scale.rounds)
 
     benchmarks: dict[str, Callable[[], None]] = {
-        "help": lambda: listings.measure_help(testbed, results, scale.helps),
+        "help": lambda: listings.measure_help(testbed, results, scale.help_runs),
         "backup": lambda: database_backup.measure(testbed, results, scale.rounds, baseline),
         "restore": restore,
         "rpo": lambda: point_in_time.measure_rpo(testbed, results, scale.kills, quick=scale.quick),
@@ -122,7 +121,7 @@ def _run_benchmarks(
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
         "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds),
         "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
-        "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probing),
+        "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
     }
     failed: dict[str, str] = {}
     for part in parts:
@@ -137,9 +136,9 @@ def _run_benchmarks(
 def _versions(testbed: Testbed) -> dict[str, str]:
     return {
         "drkit": __version__,
-        "borg": run([borg(), "--version"], testbed.environment("by-hand")).split()[-1],
+        "borg": run([borg(), "--version"], testbed.environment("manual")).split()[-1],
         "borgmatic": BORGMATIC,
-        "pg_dump": run([testbed.client("pg_dump"), "--version"], testbed.environment("by-hand")).split()[2],
+        "pg_dump": run([testbed.client("pg_dump"), "--version"], testbed.environment("manual")).split()[2],
     }
 
 
@@ -147,12 +146,12 @@ def _build_report(
     testbed: Testbed, results: Results, figures: Sequence[Figure], scale: Scale, started: datetime
 ) -> dict[str, Any]:
     return {
-        "began": started.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "started": started.strftime("%Y-%m-%dT%H:%M:%SZ"),
         "ended": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "machine": describe_machine(_versions(testbed)),
-        "extent": {**vars(scale), "postgresql_settings": SETTINGS},
+        "scale": {**vars(scale), "postgresql_settings": SETTINGS},
         "figures": [figure.as_json() for figure in figures],
-        "processor_seconds_of_others_per_second": round(results.background_load(), 3),
+        "background_cores": round(results.background_load(), 3),
         "raw": results.raw,
     }
 
@@ -173,7 +172,7 @@ def main() -> int:
     parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
     rows = scale.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
     print(f"creating two databases of {rows} rows", flush=True)
-    with start_testbed(rows, scale.patience) as testbed:
+    with start_testbed(rows, scale.idle_timeout) as testbed:
         failed = _run_benchmarks(testbed, results, scale, parts, arguments.baseline)
         figures = [
             *database_backup.figures(results),

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 BORGMATIC = "2.1.10"
 ROOT = Path(__file__).parent.parent
+_VENV = ROOT / "build" / "bench-venv"
 _ENCRYPTION = "repokey-blake2"
 _DEADLINE = 600.0
 _MIN_SIZE_RATIO = 0.98
@@ -85,9 +86,9 @@ class Drkit:
         secrets = {f"BENCH_{name.upper()}": postgres.address(name) for name in (*DATABASES, TINY, SPARE)}
         return {**self.testbed.environment(self.name), **secrets, "BENCH_PASSPHRASE": PASSPHRASE}
 
-    def program(self, *arguments: str, config: str = "drkit.json") -> Program:
+    def program(self, *arguments: str) -> Program:
         """Write the configuration and return a drkit command that uses it."""
-        file = self.testbed.home(self.name) / config
+        file = self.testbed.home(self.name) / "drkit.json"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(self._configuration()))  # JSON is YAML
         argv = [str(self.executable), *arguments, "--config", str(file)]
@@ -150,7 +151,7 @@ class Borgmatic:
         file = self.testbed.home(self._directory) / "borgmatic.json"
         file.write_text(json.dumps(self._configuration()))
         file.chmod(0o600)
-        return Program([str(venv() / "bin" / "borgmatic"), "--config", str(file), *arguments], env)
+        return Program([str(_VENV / "bin" / "borgmatic"), "--config", str(file), *arguments], env)
 
     def _configuration(self) -> dict[str, Any]:
         testbed = self.testbed
@@ -203,7 +204,7 @@ class ShellPipeline:
 
     @property
     def _directory(self) -> str:
-        return slug(f"by-hand {self.compression}")
+        return slug(f"manual {self.compression}")
 
     def reset(self) -> float:
         self.testbed.reset_tool(self._directory)
@@ -235,7 +236,7 @@ class DumpOnly:
         return 0.0
 
     def backup(self) -> Measurement:
-        env = {**self.testbed.environment("by-hand"), **self.testbed.libpq()}
+        env = {**self.testbed.environment("manual"), **self.testbed.libpq()}
         argv = [self.testbed.client("pg_dump"), "-Fc", "-Z0"]
         jobs = [(Program([*argv, database], env, discard=True),) for database in DATABASES]
         return self.testbed.meter.run(jobs, self.testbed.directory)
@@ -254,19 +255,14 @@ def _check_sizes(sizes: dict[str, int], expected_sizes: dict[str, int], tool: st
         raise DrkitError(f"{tool}: dumps are missing or truncated in the backup: {', '.join(incomplete)}")
 
 
-def venv() -> Path:
-    """Return the path of borgmatic's virtual environment."""
-    return ROOT / "build" / "bench-venv"
-
-
 def install_borgmatic() -> None:
     """Install the pinned borgmatic version into its own virtual environment, if needed."""
-    python = venv() / "bin" / "python"
+    python = _VENV / "bin" / "python"
     version_script = "from importlib.metadata import version; print(version('borgmatic'))"
     if python.exists():
         result = subprocess.run([str(python), "-c", version_script], check=False, capture_output=True, text=True)
         if result.stdout.strip() == BORGMATIC:
             return
-    print(f"installing borgmatic {BORGMATIC} into build/{venv().name}", file=sys.stderr)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", str(venv())], check=True)
+    print(f"installing borgmatic {BORGMATIC} into build/{_VENV.name}", file=sys.stderr)
+    subprocess.run([sys.executable, "-m", "venv", "--clear", str(_VENV)], check=True)
     subprocess.run([str(python), "-m", "pip", "install", "--quiet", f"borgmatic=={BORGMATIC}"], check=True)

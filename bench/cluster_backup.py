@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bench.testbed import Testbed
 
 
-FIRST, AGAIN = "first whole backup", "whole backup again"
+FIRST, AGAIN = "first full backup", "repeat full backup"
 _TARGET_SECONDS = 15.0
 
 

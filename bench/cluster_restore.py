@@ -35,7 +35,7 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
             try:
                 measured = testbed.meter.run([(rehearsal,)], testbed.directory)
                 report = json.loads(measured.output)
-                if not report["proofs_equal"]:
+                if not report["verified"]:
                     raise DrkitError(f"mode {mode}: the restored data does not match its fingerprints")
             finally:
                 run([DRKIT, "lab", "down", "--name", name], env)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 FIRST, UNCHANGED, CHANGED = "first run", "unchanged", "1 % changed"
-CREATED = "seconds_to_make_repository"
+CREATED = "init_seconds"
 _BASELINE, _BASELINE_TARGET = "baseline", 1.05
 _TARGETS = {FIRST: 0.9, UNCHANGED: 0.85, CHANGED: 0.9}
 _OWN_MEMORY_MEGABYTES = 200
@@ -93,7 +93,7 @@ def figures(results: Results) -> Sequence[Figure]:
             summary += results.ratio(state, "drkit", against, title=title, target=target)
     summary += _ratios_including_init(results)
     for state in _TARGETS:
-        values = [run.seconds / run.over_two_cores for run in results.runs(state, "drkit")]
+        values = [run.seconds / run.cpu_seconds_per_core for run in results.runs(state, "drkit")]
         summary += [Figure(f"backup, {state}: drkit / CPU time on two cores", TIMES, values)] if values else []
     for state in _TARGETS:
         for tool in ("drkit", *[f"borgmatic {compression}" for compression in compressions()]):
@@ -111,7 +111,7 @@ def _ratios_including_init(results: Results) -> list[Figure]:
         borgmatic_seconds = [
             record["seconds"] + record[CREATED]
             for record in results.raw
-            if (record["what"], record.get("who")) == (FIRST, against)
+            if (record["case"], record.get("tool")) == (FIRST, against)
         ]
         values = [
             seconds / other for seconds, other in zip(results.seconds(FIRST, "drkit"), borgmatic_seconds, strict=False)

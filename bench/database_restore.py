@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.meter import Program
-from bench.testbed import DATABASES, PASSPHRASE, SPARE, borg, dump_to_file
+from bench.testbed import DATABASES, SPARE, borg, dump_to_file
 from drkit.common.errors import DrkitError
 from drkit.postgres.pg_restore import SESSION_OPTIONS
 
@@ -66,16 +66,16 @@ def _measure_restore(testbed: Testbed, results: Results, method: str, jobs: Sequ
 def _pg_restore(testbed: Testbed, *arguments: str) -> Program:
     """Return pg_restore with the session options that drkit uses."""
     argv = [testbed.client("pg_restore"), "--exit-on-error", "-d", SPARE, *arguments]
-    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq(), "PGOPTIONS": SESSION_OPTIONS})
+    return Program(argv, {**testbed.environment("manual"), **testbed.libpq(), "PGOPTIONS": SESSION_OPTIONS})
 
 
 def _analyze(testbed: Testbed) -> Program:
     argv = [testbed.client("psql"), "--no-psqlrc", "--quiet", "--dbname", SPARE, "--command", "analyze"]
-    return Program(argv, {**testbed.environment("by-hand"), **testbed.libpq()})
+    return Program(argv, {**testbed.environment("manual"), **testbed.libpq()})
 
 
 def _from_vault(testbed: Testbed, drkit: Drkit) -> Pipeline:
-    env = {**drkit.borg_environment(), "BORG_PASSPHRASE": PASSPHRASE}
+    env = drkit.borg_environment()
     archive = f"{testbed.box.url(drkit.name)}::{drkit.archive(_DATABASE)}"
     return Program([borg(), "extract", "--stdout", archive], env), _pg_restore(testbed)
 

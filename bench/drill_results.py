@@ -34,8 +34,8 @@ class WorstProbe:
     Attributes:
         window: the allowed outage.
         error: the measurement error of ``seconds``, in either direction.
-        off: the probes of this kind that missed their prediction by more than both errors combined. None if the run did
-            not record them, so that only the worst probe can be judged.
+        mispredicted: the probes of this kind that missed their prediction by more than both errors combined. None if
+            the run did not record them, so that only the worst probe can be judged.
     """
 
     window: float
@@ -43,7 +43,7 @@ class WorstProbe:
     predicted: float | None
     predicted_error: float | None
     error: float = 0.0
-    off: tuple[str, ...] | None = None
+    mispredicted: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)

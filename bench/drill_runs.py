@@ -192,15 +192,15 @@ class DrillWorker:
                 # The load balancer is rechecking its targets, or the lab is recovering from the previous drill.
                 time.sleep(_RETRY_SECONDS)
                 result = process.run(argv, deadline=_DRILL_SECONDS, env=env)
-            judged, message = result.status in EXIT_CODES.values(), process.tail(result.stderr)
+            has_verdict, message = result.status in EXIT_CODES.values(), process.tail(result.stderr)
         except process.DeadlineExceeded as error:
-            judged, message = False, str(error)
+            has_verdict, message = False, str(error)
         verdicts = [verdict for verdict in report_files.read_verdicts(directory)[0] if verdict.run not in before]
         self.queue.complete(case, verdicts, self.name)
         message = verdicts[-1].outcome if verdicts else message
         seconds = time.monotonic() - started
         print(f"{self.name}  {case.checks:>8}  {case.scenario:<28} {seconds:4.0f} s  {message}", flush=True)
-        return judged
+        return has_verdict
 
 
 def _lab_shape(case: DrillCase) -> Sequence[str]:

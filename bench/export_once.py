@@ -30,8 +30,8 @@ def export(access: ApiAccess, into: Path) -> dict[str, Any]:
             file.write(block)
         stream.finish()
         details = stream.details()
-    if details["lacking"]:
-        raise DrkitError(f"the export is incomplete: {details['lacking']}")
+    if details["unreadable"]:
+        raise DrkitError(f"the export is incomplete: {details['unreadable']}")
     return details
 
 

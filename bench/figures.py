@@ -69,22 +69,23 @@ class Results:
     raw: list[dict[str, Any]] = field(default_factory=list)
     _measurements: dict[tuple[str, str], list[Measurement]] = field(default_factory=dict)
 
-    def add(self, case: str, tool: str, measured: Measurement, **more: Any) -> None:
+    def add(self, case: str, tool: str, measured: Measurement, **extra: Any) -> None:
         """Record and print one measurement."""
         self._measurements.setdefault((case, tool), []).append(measured)
         number = len(self._measurements[case, tool])
-        self.raw.append({"what": case, "who": tool, "round": number, **measured.as_json(), **more})
+        self.raw.append({"case": case, "tool": tool, "round": number, **measured.as_json(), **extra})
         print(
-            f"  {case:<20} {tool:<32} {measured.seconds:7.2f} s  CPU time per core {measured.over_two_cores:6.2f} s"
-            f"  background {measured.others:6.2f} s",
+            f"  {case:<20} {tool:<32} {measured.seconds:7.2f} s"
+            f"  CPU time per core {measured.cpu_seconds_per_core:6.2f} s"
+            f"  background {measured.background_cpu_seconds:6.2f} s",
             flush=True,
         )
 
     def background_load(self) -> float:
         """Return the average number of cores that unrelated processes used: a few hundredths when idle."""
         seconds = [run.seconds for runs in self._measurements.values() for run in runs]
-        others = [run.others for runs in self._measurements.values() for run in runs]
-        return sum(others) / sum(seconds) if seconds else 0.0
+        background = [run.background_cpu_seconds for runs in self._measurements.values() for run in runs]
+        return sum(background) / sum(seconds) if seconds else 0.0
 
     def seconds(self, case: str, tool: str) -> list[float]:
         """Return the duration of each round."""

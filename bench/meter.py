@@ -37,7 +37,6 @@ class Program:
     argv: Sequence[str]
     env: Mapping[str, str]
     discard: bool = False
-    """Whether to discard stdout."""
 
 
 Pipeline = tuple[Program, ...]
@@ -49,9 +48,9 @@ class Measurement:
     """The resource usage of one run, in seconds and bytes. The field names are stored in the results."""
 
     seconds: float
-    work: Mapping[str, float]
+    cpu_seconds: Mapping[str, float]
     """CPU time by consumer: the programs with their children, the PostgreSQL server, sshd with borg serve."""
-    others: float
+    background_cpu_seconds: float
     """CPU time of unrelated processes during the run. A high value makes the result unreliable."""
     own_peak: int
     """Peak memory of the first program itself."""
@@ -60,9 +59,9 @@ class Measurement:
     output: str = field(default="", repr=False)
 
     @property
-    def over_two_cores(self) -> float:
+    def cpu_seconds_per_core(self) -> float:
         """The duration of the same work on two fully used cores."""
-        return sum(self.work.values()) / CORES
+        return sum(self.cpu_seconds.values()) / CORES
 
     @property
     def largest_child(self) -> tuple[str, int]:
@@ -74,9 +73,9 @@ class Measurement:
         figures = asdict(self)
         del figures["output"]
         figures["seconds"] = round(self.seconds, 4)
-        figures["others"] = round(self.others, 2)
-        figures["work"] = {name: round(seconds, 2) for name, seconds in self.work.items()}
-        return {**figures, "over_two_cores": round(self.over_two_cores, 2)}
+        figures["background_cpu_seconds"] = round(self.background_cpu_seconds, 2)
+        figures["cpu_seconds"] = {name: round(seconds, 2) for name, seconds in self.cpu_seconds.items()}
+        return {**figures, "cpu_seconds_per_core": round(self.cpu_seconds_per_core, 2)}
 
 
 @dataclass
@@ -128,11 +127,7 @@ class Meter:
         return Meter({**self._servers, **servers}, sessions, self._idle_timeout)
 
     def run(self, jobs: Sequence[Pipeline], directory: Path) -> Measurement:
-        """Run pipelines one after the other and measure them as one.
-
-        Args:
-            jobs: the pipelines.
-            directory: the place for temporary output files.
+        """Run pipelines one after the other and measure them as one. Their output is buffered in ``directory``.
 
         Raises:
             DrkitError: a program failed. The message includes the end of its stderr.
@@ -151,9 +146,9 @@ class Meter:
         seconds = time.monotonic() - started
         self._wait_for_sessions()
         after = self._cpu_seconds()
-        work = {name: after[name] - before[name] for name in after}
-        others = max(0.0, _external_cpu_seconds() - machine - sum(work.values()))
-        return Measurement(seconds, work, others, own_peak, peaks, output)
+        cpu_seconds = {name: after[name] - before[name] for name in after}
+        background = max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values()))
+        return Measurement(seconds, cpu_seconds, background, own_peak, peaks, output)
 
     def measure_call(self, function: Callable[[], None]) -> Measurement:
         """Measure a function whose child processes exit before it returns. Memory is not measured."""
@@ -162,8 +157,8 @@ class Meter:
         function()
         seconds = time.monotonic() - started
         after = self._cpu_seconds()
-        work = {name: after[name] - before[name] for name in after}
-        return Measurement(seconds, work, max(0.0, _external_cpu_seconds() - machine - sum(work.values())), 0, {})
+        cpu_seconds = {name: after[name] - before[name] for name in after}
+        return Measurement(seconds, cpu_seconds, max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values())), 0, {})
 
     def _cpu_seconds(self) -> dict[str, float]:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)

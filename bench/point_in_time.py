@@ -24,7 +24,7 @@ from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
-from drkit.lab import postgres as servers
+from drkit.lab import postgres
 from drkit.points.wal_archive import WalArchive
 from drkit.points.wal_windows import recovery_windows
 from drkit.vault.configured import open_vaults
@@ -47,9 +47,9 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=testbed.directory)))
         directory.chmod(0o711)
-        server = stack.enter_context(servers.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
-        own, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
-        create_accounts(own, _NAME, seed=0.5)
+        server = stack.enter_context(postgres.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
+        source, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
+        create_accounts(source, _NAME, seed=0.5)
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
         config = {
             "vaults": {"databases": {"url": box.url(directory.name), "passphrase": {"env": "PHRASE"}, "ssh": ssh}},
@@ -61,13 +61,13 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         env |= {"XDG_STATE_HOME": str(directory / "state"), "XDG_CACHE_HOME": str(directory / "cache")}
         stack.enter_context(patch.dict(os.environ, env))
         stack.callback(shutil.rmtree, box.storage / directory.name, ignore_errors=True)
-        run(_drkit(own, "backup"), dict(os.environ))
+        run(_drkit(source, "backup"), dict(os.environ))
         loaded = load_config(directory / "drkit.json")
         vaults = open_vaults(loaded)
         for vault in vaults.values():
             # Later measurements wait until sshd has no session left.
-            stack.callback(vars(vault)["_ssh"].close)
-        yield own, WalArchive(loaded, vaults, PlainReporter())
+            stack.callback(vault.disconnect)
+        yield source, WalArchive(loaded, vaults, PlainReporter())
 
 
 def _drkit(own: Testbed, *arguments: str) -> list[str]:
@@ -85,33 +85,36 @@ def _recover(archive: WalArchive, query: str) -> tuple[float, tuple[int, ...]]:
 
 def measure_restore(testbed: Testbed, results: Results, rounds: int) -> None:
     """Compare a physical recovery from the Storage Box with ``pg_restore --jobs 2`` from a local file, at 1 GB."""
-    with _archived_server(testbed, testbed.rows * 3 // 2) as (own, archive):
-        dump = own.directory / "dump"
-        dump_to_file(own, _NAME, dump)
+    with _archived_server(testbed, testbed.rows * 3 // 2) as (source, archive):
+        dump = source.directory / "dump"
+        dump_to_file(source, _NAME, dump)
         commands = {
             "pg_restore": [testbed.client("pg_restore"), "--jobs=2", "--exit-on-error", "-d", SPARE, str(dump)],
-            "into_target": _drkit(own, "restore", "--to", SPARE),
+            "into_target": _drkit(source, "restore", "--to", SPARE),
         }
         for _ in range(rounds):
             recovery, (rows,) = _recover(archive, "select count(*) from public.accounts")
-            if rows != own.rows:
-                raise DrkitError(f"{rows} rows were recovered, expected {own.rows}")
+            if rows != source.rows:
+                raise DrkitError(f"{rows} rows were recovered, expected {source.rows}")
             seconds = {"recovery": recovery}
             for name, argv in commands.items():
-                (testbed.recreate if name == "pg_restore" else testbed.drop)(SPARE)
+                if name == "pg_restore":
+                    testbed.recreate(SPARE)
+                else:
+                    testbed.drop(SPARE)  # drkit creates the database itself
                 testbed.checkpoint()
                 started = time.monotonic()
                 run(argv, {**os.environ, **testbed.libpq()})
                 seconds[name] = time.monotonic() - started
-            results.raw.append({"what": _PHYSICAL, **seconds})
+            results.raw.append({"case": _PHYSICAL, **seconds})
 
 
 def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) -> None:
     """Kill the primary and the archiver together under load. Recover from the vault, then with the spool too."""
     for number in range(1, kills + 1):
-        with _archived_server(testbed, 1000) as (own, archive):
+        with _archived_server(testbed, 1000) as (source, archive):
             seconds = 10 if quick else random.SystemRandom().uniform(1.5, 2.5) * BATCH_SECONDS
-            times = _write_until_killed(own, seconds)
+            times = _write_until_killed(source, seconds)
             entry: dict[str, float] = {"round": number, "newest_acknowledged": len(times) - 1}
             for place in ("vault", "host"):
                 _, (newest, count) = _recover(archive, _LAST_WRITE)
@@ -120,7 +123,7 @@ def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) 
                 entry |= {f"newest_in_{place}": newest, place: round(times[-1] - times[newest], 3)}
                 WalSpool(archive, _NAME).drain()
             print(f"  {entry}", flush=True)
-            results.raw.append({"what": _RPO, **entry})
+            results.raw.append({"case": _RPO, **entry})
 
 
 def _write_until_killed(own: Testbed, seconds: float) -> list[float]:
@@ -143,7 +146,8 @@ def _write_until_killed(own: Testbed, seconds: float) -> list[float]:
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the time ratios and the lost seconds."""
-    restores, kills = ([entry for entry in results.raw if entry.get("what") == what] for what in (_PHYSICAL, _RPO))
+    restores = [entry for entry in results.raw if entry["case"] == _PHYSICAL]
+    kills = [entry for entry in results.raw if entry["case"] == _RPO]
     recovery, target = ([entry[key] / entry["pg_restore"] for entry in restores] for key in ("recovery", "into_target"))
     vault, host = ([entry[key] for entry in kills] for key in ("vault", "host"))
     candidates = [

@@ -49,8 +49,8 @@ def _comparison_cells(probes: Sequence[WorstProbe]) -> Iterator[str]:
 
 
 def _matches_prediction(probe: WorstProbe) -> bool:
-    if probe.off is not None:
-        return not probe.off
+    if probe.mispredicted is not None:
+        return not probe.mispredicted
     return abs(probe.seconds - (probe.predicted or 0.0)) <= (probe.predicted_error or 0.0) + probe.error
 
 

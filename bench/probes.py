@@ -140,7 +140,7 @@ def _summarize_record(path: Path, probe_count: int) -> dict[str, float]:
     delays = sorted(entry.sent - entry.due for entry in requests)
     latency = sorted(entry.at - entry.due for entry in requests)
     return {
-        "questions": len(requests),
+        "requests": len(requests),
         "not_ok": len([entry for entry in requests if entry.outcome != OK]),
         "late_p50_ms": round(1000 * delays[len(delays) // 2], 3),
         "late_p99_ms": round(1000 * delays[len(delays) * 99 // 100], 3),
@@ -152,7 +152,7 @@ def _summarize_record(path: Path, probe_count: int) -> dict[str, float]:
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the scheduling delay and the CPU usage."""
-    rounds = [record for record in results.raw if record["what"] == CASE]
+    rounds = [record for record in results.raw if record["case"] == CASE]
     if not rounds:
         return []
     title = f"probes: 10 targets, 50/s each (SQL: 5/s), {sum(record['not_ok'] for record in rounds)} failed"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from bench.meter import Meter
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.lab import postgres as servers
+from drkit.lab.postgres import server
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.postgres import programs
 from drkit.vault.borg import find_borg
@@ -124,7 +124,7 @@ def start_testbed(rows: int, idle_timeout: float) -> Iterator[Testbed]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drkit-bench-")))
         directory.chmod(0o711)  # the server may run as another user
-        postgres = stack.enter_context(servers.server(directory, settings=SETTINGS))
+        postgres = stack.enter_context(server(directory, settings=SETTINGS))
         box = stack.enter_context(run_borg_server(directory))
         meter = Meter(_pids(directory, box), sessions="sshd", idle_timeout=idle_timeout)
         testbed = Testbed(directory, postgres, box, meter, rows)
@@ -163,12 +163,12 @@ def _create_databases(testbed: Testbed) -> None:
     )
 
 
-def update_rows(testbed: Testbed, fraction: float = 0.01) -> None:
-    """Change the balance and filler of a random fraction of the rows."""
+def update_rows(testbed: Testbed) -> None:
+    """Change the balance and filler of a random 1 % of the rows."""
     for database in DATABASES:
         testbed.execute(
             database,
-            f"update accounts set abalance = abalance + 1, filler = {_FILLER} where random() < {fraction}",
+            f"update accounts set abalance = abalance + 1, filler = {_FILLER} where random() < 0.01",
             # Otherwise the next reader would pay for the cleanup.
             "vacuum analyze",
         )
@@ -177,7 +177,7 @@ def update_rows(testbed: Testbed, fraction: float = 0.01) -> None:
 def dump_to_file(testbed: Testbed, database: str, into: Path) -> int:
     """Dump a database to a file with the options that all tools use, and return the size in bytes."""
     argv = [testbed.client("pg_dump"), "-Fc", "-Z0", "--file", str(into), database]
-    result = process.run(argv, deadline=600, env={**testbed.environment("by-hand"), **testbed.libpq()})
+    result = process.run(argv, deadline=600, env={**testbed.environment("manual"), **testbed.libpq()})
     if result.status != 0:
         raise DrkitError(process.tail(result.stderr))
     return into.stat().st_size

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 from demo import cluster, drill, lab, processes, shop
@@ -14,7 +15,7 @@ from demo.terminal import Terminal
 from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     DemoFunction = Callable[[Leftovers, Terminal, list[Step]], None]
 
@@ -28,21 +29,18 @@ def _shop(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
             step(demo)
 
 
-def _cluster(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+def _cluster(script: Sequence[Callable[[cluster.ClusterDemo], None]], leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
     with lab.temporary_lab(leftovers, terminal) as site:
         demo = cluster.ClusterDemo(site, terminal, steps)
-        for step in cluster.STEPS:
+        for step in script:
             step(demo)
 
 
-def _drill(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
-    with lab.temporary_lab(leftovers, terminal) as site:
-        demo = cluster.ClusterDemo(site, terminal, steps)
-        for step in drill.STEPS:
-            step(demo)
-
-
-DEMOS: dict[str, DemoFunction] = {"shop": _shop, "cluster": _cluster, "drill": _drill}
+DEMOS: dict[str, DemoFunction] = {
+    "shop": _shop,
+    "cluster": partial(_cluster, cluster.STEPS),
+    "drill": partial(_cluster, drill.STEPS),
+}
 
 
 def main(run_demo: DemoFunction) -> int:
@@ -82,16 +80,11 @@ def _print_summary(terminal: Terminal, steps: list[Step], leftovers: Leftovers, 
     terminal.line("Summary", "bold")
     rows = [["", "STEP", "TIME", "RESULT"]]
     rows += [["ok" if step.ok else "FAILED", step.title, f"{step.seconds:.1f} s", step.result] for step in steps]
-    rows.append(
-        [
-            "ok" if leftovers.is_clean else "FAILED",
-            "Clean up",
-            "",
-            leftovers.success_message or f"all processes stopped, {leftovers.directory} removed"
-            if leftovers.is_clean
-            else f"left behind: {', '.join(leftovers.survivors) or leftovers.directory}",
-        ]
-    )
+    if leftovers.is_clean:
+        cleanup = leftovers.success_message or f"all processes stopped, {leftovers.directory} removed"
+    else:
+        cleanup = f"left behind: {', '.join(leftovers.survivors) or leftovers.directory}"
+    rows.append(["ok" if leftovers.is_clean else "FAILED", "Clean up", "", cleanup])
     terminal.table(rows, right_aligned=(2,))
     passed = status == 0 and leftovers.is_clean
     verdict = "all steps passed" if passed else "the demo FAILED"

@@ -10,7 +10,7 @@ select timestamptz '2026-01-01 00:00:00+00' + random() * interval '30 days', 100
        round((5 + random() * 900)::numeric, 2), md5(random()::text)
   from generate_series(1, 2500);
 update public.orders set status = 'shipped' where status = 'paid' and placed_at >= '2025-12-01';
-update catalogue.products set price = round(price * 1.04, 2) where id % 10 = 0;
+update inventory.products set price = round(price * 1.04, 2) where id % 10 = 0;
 delete from public.payments where paid_at < '2024-02-01';
 
 create table public.gift_cards (id int generated always as identity primary key, code text unique, worth numeric(8, 2));
@@ -19,4 +19,4 @@ grant select on public.gift_cards to shop_app;
 
 insert into public.documents (title, content) values ('terms {2026}.pdf', lo_from_bytea(0, 'The new terms; nobody reads them.'));
 select lo_put(content, 4096, 'a correction in the middle') from public.documents where id = 7;
-refresh materialized view catalogue.sales;
+refresh materialized view inventory.sales;

@@ -21,9 +21,9 @@ largest = max(segments, key=lambda path: path.stat().st_size)
 position = largest.stat().st_size // 2
 with largest.open("r+b") as file:
     file.seek(position)
-    was = file.read(1)[0]
+    original = file.read(1)[0]
     file.seek(position)
-    file.write(bytes([was ^ 0xFF]))
+    file.write(bytes([original ^ 0xFF]))
 print(largest, position)
 """
 
@@ -74,7 +74,7 @@ def rehearse(demo: ClusterDemo) -> None:
         demo.drkit("lab", "rehearse", "--name", demo.site.name, "--keep")
         reports = sorted((demo.site.directory / "state/drkit/reports").rglob("*.json"))
         report = json.loads(reports[-1].read_text(encoding="utf-8"))
-        if not report["proofs_equal"]:
+        if not report["verified"]:
             raise StepFailed("the restored data does not match its fingerprints")
         demo.save_report(reports[-1].with_suffix(".html"), "restore.html")
         step.result = f"same data on new servers after {report['rto_seconds']:.0f} s"
@@ -90,11 +90,4 @@ def corrupt(demo: ClusterDemo) -> None:
         step.result = f"detected, exit code {_VERIFICATION_FAILED}"
 
 
-STEPS: Sequence[Callable[[ClusterDemo], None]] = (
-    set_up,
-    check,
-    back_up,
-    verify,
-    rehearse,
-    corrupt,
-)
+STEPS: Sequence[Callable[[ClusterDemo], None]] = (set_up, check, back_up, verify, rehearse, corrupt)

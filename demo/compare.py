@@ -79,7 +79,7 @@ _QUERIES = {
         select 'comment on schema ' || s.nspname, obj_description(s.oid, 'pg_namespace') from ({_USER_SCHEMAS}) s
     """,
     "owners and grants": f"""
-        with thing (name, owner, acl) as (
+        with securable (name, owner, acl) as (
             select 'schema ' || s.nspname, n.nspowner, coalesce(n.nspacl, acldefault('n', n.nspowner))
               from pg_catalog.pg_namespace n join ({_USER_SCHEMAS}) s on s.oid = n.oid
              union all
@@ -107,8 +107,8 @@ _QUERIES = {
         select name, owner::regrole || coalesce((
                    select string_agg(line, '' order by line) from (
                        select format(' %s:%s:%s:%s', grantor::regrole, grantee::regrole, privilege_type, is_grantable)
-                         from aclexplode(acl)) as each (line)), '')
-          from thing
+                         from aclexplode(acl)) as privilege (line)), '')
+          from securable
     """,
     "roles and settings": """
         select 'role ' || rolname, (to_jsonb(a) - 'oid')::text from pg_catalog.pg_authid a where rolname !~ '^pg_'
@@ -163,15 +163,9 @@ def count_rows(snapshot: DatabaseSnapshot) -> int:
 
 def compare(before: DatabaseSnapshot, after: DatabaseSnapshot) -> list[Comparison]:
     """Return the added, removed and changed objects of each kind."""
-    return [
-        Comparison(
-            kind,
-            len(before[kind]),
-            tuple(
-                name
-                for name in sorted(before[kind].keys() | after[kind].keys())
-                if before[kind].get(name) != after[kind].get(name)
-            ),
-        )
-        for kind in before
-    ]
+    comparisons = []
+    for kind, old in before.items():
+        new = after[kind]
+        different = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+        comparisons.append(Comparison(kind, len(old), tuple(different)))
+    return comparisons

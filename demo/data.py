@@ -53,14 +53,14 @@ def build(postgres: LabPostgres) -> Shop:
         server.execute(f"create database {SHOP} owner shop_owner")
         server.execute(f"revoke connect on database {SHOP} from public")
         server.execute(f"grant connect on database {SHOP} to {APPLICATION}, reporting")
-        server.execute(f"comment on database {SHOP} is 'What we live on'")
+        server.execute(f"comment on database {SHOP} is 'Production data of the shop'")
         server.execute(f"alter database {SHOP} set timezone = 'Europe/Vienna'")
         server.execute(f"create database {STAGING}")
     with connect(postgres, SHOP) as database:
         extensions = _create_extensions(database)
         _run_script(database, "shop.sql")
         if "pg_trgm" in extensions:
-            database.execute("create index on catalogue.products using gin (description public.gin_trgm_ops)")
+            database.execute("create index on inventory.products using gin (description public.gin_trgm_ops)")
     with connect(postgres, STAGING) as database:
         _run_script(database, "staging.sql")
     rows, size = _measure(postgres, (SHOP, STAGING))

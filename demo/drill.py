@@ -30,14 +30,14 @@ def run(demo: ClusterDemo) -> None:
     with demo.step("Kill the PostgreSQL primary and measure the outage") as step:
         demo.drkit("drill", "run", _SCENARIO, tolerated={_EXCEEDED})
         verdict = demo.site.drkit_json("drill", "report", tolerated={_EXCEEDED})
-        promoted = [event for event in verdict["happened"] if event["what"] == "promoted"]
+        promoted = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
         (ledger,) = verdict["ledgers"]
         if not promoted or ledger["lost"] or not ledger["acknowledged"]:
             raise StepFailed(f"expected a promotion and acknowledged writes without loss: {promoted}, {ledger}")
         longest = max(series["longest"] for series in verdict["series"])
         written, first = ledger["acknowledged"], promoted[0]
         step.result = (
-            f"{first['who']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
+            f"{first['subject']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
             f"none of {written} acknowledged writes lost"
         )
         demo.save_report(Path(verdict["files"]["page"]), "drill.html")

@@ -8,13 +8,13 @@ set jit = off;
 
 -- Names, owners and rights ----------------------------------------------------------------------------------------
 
-create schema catalogue authorization shop_owner;
+create schema inventory authorization shop_owner;
 create schema "Büro / Süd" authorization shop_owner;
 comment on schema "Büro / Süd" is 'The branch office''s own tables; it chose the name {and the braces}.';
 
-create type catalogue.order_status as enum ('new', 'paid', 'shipped', 'returned', 'on hold: ask "Lena"');
+create type inventory.order_status as enum ('new', 'paid', 'shipped', 'returned', 'on hold: ask "Lena"');
 
-alter default privileges for role shop_owner in schema catalogue grant select on tables to reporting;
+alter default privileges for role shop_owner in schema inventory grant select on tables to reporting;
 
 -- Random text generators ------------------------------------------------------------------------------------------
 
@@ -39,7 +39,7 @@ create function pg_temp.sentence(length int) returns text language sql volatile 
 
 -- Tables ----------------------------------------------------------------------------------------------------------
 
-create table catalogue.products (
+create table inventory.products (
     id int generated always as identity primary key,
     title text not null,
     description text not null,
@@ -49,7 +49,7 @@ create table catalogue.products (
     attributes jsonb not null default '{}',
     title_length int generated always as (length(title)) stored
 );
-insert into catalogue.products (title, description, price, tags, "größe in cm", attributes)
+insert into inventory.products (title, description, price, tags, "größe in cm", attributes)
 select pg_temp.word('quality') || ' ' || pg_temp.word('thing'), pg_temp.sentence(6 + i % 12),
        round((2 + random() * 400)::numeric, 2), array[pg_temp.word('quality'), pg_temp.word('quality')],
        (5 + random() * 200)::int, jsonb_build_object('weight', round(random()::numeric, 3), 'sku', md5(i::text))
@@ -76,7 +76,7 @@ create table public.orders (
     number bigint not null default nextval('public.order_number'),
     placed_at timestamptz not null,
     customer bigint not null,
-    status catalogue.order_status not null default 'new',
+    status inventory.order_status not null default 'new',
     total numeric(12, 2) not null,
     note text,
     changed_at timestamptz
@@ -92,7 +92,7 @@ begin
 end $$;
 insert into public.orders (placed_at, customer, status, total, note)
 select timestamptz '2024-01-01 00:00:00+00' + random() * interval '730 days', 1000 + 7 * floor(random() * 10000)::int,
-       (enum_range(null::catalogue.order_status))[1 + floor(random() * 5)::int],
+       (enum_range(null::inventory.order_status))[1 + floor(random() * 5)::int],
        round((5 + random() * 900)::numeric, 2), md5(random()::text) || md5(random()::text)
   from generate_series(1, 50000);
 alter table public.orders add primary key (number, placed_at), add foreign key (customer) references public.customers;
@@ -109,7 +109,7 @@ create table public.order_lines (
 insert into public.order_lines
 select number, line, 1 + floor(random() * 1500)::int, 1 + floor(random() * 5)::int, round((2 + random() * 400)::numeric, 2)
   from public.orders cross join generate_series(1, 2) as line;
-alter table public.order_lines add primary key (order_number, line), add foreign key (product) references catalogue.products;
+alter table public.order_lines add primary key (order_number, line), add foreign key (product) references inventory.products;
 
 create table public.payments (
     id uuid primary key,
@@ -155,12 +155,12 @@ analyze public.orders, public.order_lines;
 create view public.open_orders with (security_barrier) as
 select number, placed_at, customer, total from public.orders where status in ('new', 'on hold: ask "Lena"');
 
-create materialized view catalogue.sales as
+create materialized view inventory.sales as
 select date_trunc('month', placed_at at time zone 'UTC')::date as month, p.id as product, sum(l.amount) as sold,
        sum(l.amount * l.price) as turnover
-  from public.orders o join public.order_lines l on l.order_number = o.number join catalogue.products p on p.id = l.product
+  from public.orders o join public.order_lines l on l.order_number = o.number join inventory.products p on p.id = l.product
  group by 1, 2;
-create unique index on catalogue.sales (month, product);
+create unique index on inventory.sales (month, product);
 
 create function public.note_change() returns trigger language plpgsql as $function$
 begin
@@ -172,10 +172,10 @@ create trigger "stamp; it" before update on public.orders for each row execute f
 
 -- Rights ----------------------------------------------------------------------------------------------------------
 
-grant usage on schema catalogue, "Büro / Süd" to shop_app, reporting;
+grant usage on schema inventory, "Büro / Süd" to shop_app, reporting;
 grant select, insert, update, delete on all tables in schema public to shop_app;
 grant usage, select on all sequences in schema public to shop_app;
-grant select on catalogue.products, catalogue.sales, public.open_orders, public.payments to reporting;
+grant select on inventory.products, inventory.sales, public.open_orders, public.payments to reporting;
 grant select (id, name), update (note) on public.customers to "Лена O'Neil";
 grant all on "Büro / Süd"."notes: ""{now}"" / 'later' \ 100 %" to "Лена O'Neil" with grant option;
 revoke execute on function public.note_change() from public;
@@ -188,5 +188,5 @@ begin
         execute format('alter large object %s owner to shop_owner', document);
     end loop;
 end $$;
-alter table catalogue.products owner to shop_owner;
+alter table inventory.products owner to shop_owner;
 alter view public.open_orders owner to shop_owner;

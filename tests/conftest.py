@@ -18,8 +18,8 @@ from psycopg import sql
 
 from drkit.common import diagnostics, process, redaction
 from drkit.common.progress import LOG_FORMAT_VARIABLE
-from drkit.lab import postgres as servers
 from drkit.lab.docker_engine import connect
+from drkit.lab.postgres import server
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.restore.databases.staging_database import staging_name
 from tests import hetzner_openapi, stand_in_image
@@ -131,7 +131,7 @@ def lab_directory() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
     """Run the shared PostgreSQL server. Each test creates its own databases in it."""
-    with servers.server(lab_directory) as running:
+    with server(lab_directory) as running:
         yield running
 
 
@@ -149,21 +149,21 @@ def database(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
     def make(script: str = "", name: str | None = None) -> str:
         chosen = name or f"test_{next(_numbers)}"
         created.append(chosen)
-        with postgres.dsn("postgres").connect() as server:
-            server.execute(sql.SQL("create database {}").format(sql.Identifier(chosen)))
+        with postgres.dsn("postgres").connect() as admin:
+            admin.execute(sql.SQL("create database {}").format(sql.Identifier(chosen)))
         if script:
             with postgres.dsn(chosen).connect() as connection:
                 connection.execute(script)
         return chosen
 
     yield make
-    with postgres.dsn("postgres").connect() as server:
+    with postgres.dsn("postgres").connect() as admin:
         for name in created:
-            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(name)))
+            admin.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(name)))
 
 
 @pytest.fixture
-def absent(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
+def absent_database(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
     """Yield a factory for unused database names. Databases with these names are dropped after the test."""
     names: list[str] = []
 
@@ -172,9 +172,9 @@ def absent(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
         return names[-1]
 
     yield name
-    with postgres.dsn("postgres").connect() as server:
+    with postgres.dsn("postgres").connect() as admin:
         for database_name in itertools.chain(names, map(staging_name, names)):
-            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(database_name)))
+            admin.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(database_name)))
 
 
 @pytest.fixture
@@ -190,13 +190,13 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Simulation:
 
 
 @pytest.fixture
-def own_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+def isolated_child_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Track this test's child processes separately, so that stopping them all spares the shared servers."""
     monkeypatch.setattr(process, "_children", set())
 
 
 @pytest.fixture
-def box(lab_directory: Path) -> Iterator[BorgServer]:
+def borg_server(lab_directory: Path) -> Iterator[BorgServer]:
     """Run a Storage Box stand-in for this test."""
     directory = Path(tempfile.mkdtemp(prefix="box-", dir=lab_directory))
     with run_borg_server(directory) as running:
@@ -204,7 +204,7 @@ def box(lab_directory: Path) -> Iterator[BorgServer]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-SMALL = """
+SMALL_SCHEMA = """
 create table customer (id serial primary key, name text not null);
 insert into customer (name) select 'customer ' || g from generate_series(1, 500) g;
 create table purchase (id bigserial primary key, customer int references customer, amount numeric(10, 2));
@@ -214,9 +214,9 @@ create view spent as select customer, sum(amount) as total from purchase group b
 
 
 @pytest.fixture
-def small(database: Callable[..., str]) -> str:
+def small_database(database: Callable[..., str]) -> str:
     """Create a database with two small tables."""
-    return database(SMALL)
+    return database(SMALL_SCHEMA)
 
 
 @pytest.fixture(scope="session")

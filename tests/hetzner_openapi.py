@@ -49,19 +49,19 @@ def recorded() -> Iterator[list[Exchange]]:
     """Record the traffic of all stand-ins in this process."""
     exchanges: list[Exchange] = []
     pending: dict[_Handler, Exchange] = {}
-    read, answer = _Handler._body, _Handler._dispatch  # all traffic passes through these two
+    read, dispatch = _Handler._body, _Handler._dispatch  # all traffic passes through these two
 
-    def reading(handler: Any) -> Any:
+    def record_request(handler: Any) -> Any:
         body = read(handler)
         pending[handler].body = json.loads(json.dumps(body))
         return body
 
-    def answering(handler: Any) -> Any:
+    def record_response(handler: Any) -> Any:
         # Watchdogs use curl. Other clients are tests, which also send invalid requests.
         from_drkit = handler.headers.get("User-Agent", "").startswith(("drkit", "curl"))
         exchange = pending[handler] = Exchange(method=handler.command, url=handler.path, from_drkit=from_drkit)
         try:
-            exchange.status, exchange.answer = answer(handler)
+            exchange.status, exchange.answer = dispatch(handler)
         except ErrorResponse as refused:
             exchange.status, exchange.answer = refused.status, refused.document()
             raise
@@ -71,8 +71,8 @@ def recorded() -> Iterator[list[Exchange]]:
 
     with pytest.MonkeyPatch.context() as patch:
         if DOCUMENT.exists():
-            patch.setattr(_Handler, "_body", reading)
-            patch.setattr(_Handler, "_dispatch", answering)
+            patch.setattr(_Handler, "_body", record_request)
+            patch.setattr(_Handler, "_dispatch", record_response)
         yield exchanges
 
 
@@ -85,13 +85,13 @@ def violations(exchange: Exchange) -> list[str]:
     operation = _paths().get(template, {}).get(exchange.method.lower())
     if operation is None or operation.get("deprecated"):
         return [f"{exchange.method} {template}: unknown or deprecated operation"]
-    found = list(_in_answer(exchange, operation["responses"])) if exchange.status else []
+    problems = list(_response_violations(exchange, operation["responses"])) if exchange.status else []
     if exchange.from_drkit and (exchange.method, path, exchange.body) != _PERMISSION_PROBE:
-        found += _in_request(exchange, operation)
-    return [f"{exchange.method} {template}: {violation}" for violation in found]
+        problems += _request_violations(exchange, operation)
+    return [f"{exchange.method} {template}: {violation}" for violation in problems]
 
 
-def _in_request(exchange: Exchange, operation: Any) -> Iterator[str]:
+def _request_violations(exchange: Exchange, operation: Any) -> Iterator[str]:
     schemas = {parameter["name"]: parameter["schema"] for parameter in operation.get("parameters", ())}
     for name, text in parse_qsl(urlsplit(exchange.url).query):
         if name not in schemas:
@@ -107,7 +107,7 @@ def _in_request(exchange: Exchange, operation: Any) -> Iterator[str]:
         yield "unexpected request body"
 
 
-def _in_answer(exchange: Exchange, responses: Any) -> Iterator[str]:
+def _response_violations(exchange: Exchange, responses: Any) -> Iterator[str]:
     response = responses.get(str(exchange.status)) or responses.get(f"{exchange.status // 100}xx")
     if response is None:
         yield f"unknown status {exchange.status}"
@@ -115,14 +115,15 @@ def _in_answer(exchange: Exchange, responses: Any) -> Iterator[str]:
         yield from _errors("answer", _schema(response), exchange.answer)
 
 
-def _errors(what: str, schema: Any, value: Any) -> list[str]:
+def _errors(subject: str, schema: Any, value: Any) -> list[str]:
     from jsonschema import Draft202012Validator  # noqa: PLC0415 - most test runs do not need it
 
     key = (id(schema), _VARYING.sub("", json.dumps(value)))
     if key in _valid:
         return []
     errors = [
-        f"{what} {error.json_path}: {error.message[:200]}" for error in Draft202012Validator(schema).iter_errors(value)
+        f"{subject} {error.json_path}: {error.message[:200]}"
+        for error in Draft202012Validator(schema).iter_errors(value)
     ]
     if not errors:
         _valid.add(key)

@@ -64,8 +64,8 @@ def self_contained(html: str) -> Page:
 
 def evaluate_in_browser(html: str, script: str, width: int, scratch: Path) -> dict[str, Any]:
     """Return the result of the JavaScript function body ``script`` in a window of ``width`` pixels."""
-    tail = f'<pre id="measured"></pre><script>\nconst said = (() => {{{script}}})();\n'
-    tail += 'document.getElementById("measured").textContent = JSON.stringify(said);\n</script></body>'
+    tail = f'<pre id="measured"></pre><script>\nconst value = (() => {{{script}}})();\n'
+    tail += 'document.getElementById("measured").textContent = JSON.stringify(value);\n</script></body>'
     file = scratch / "page.html"
     file.write_text(re.sub(r"<meta http-equiv[^>]*>", "", html).replace("</body>", tail), encoding="utf-8")
     dumped = _run_browser(scratch, width, "--dump-dom", file.as_uri())

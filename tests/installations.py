@@ -57,7 +57,7 @@ def _service(host: Host, flags: str = "", **environment: str) -> Files:
     """Return the unit and the environment file in the form that ``install.sh`` writes."""
     role, name = ("agent", "k3s-agent") if host.join else ("server", "k3s")
     path = f"/etc/systemd/system/{name}.service"
-    arguments = "".join(f"\t'{word}' \\\n" for word in flags.split())
+    arguments = "".join(f"\t'{flag}' \\\n" for flag in flags.split())
     unit = (
         "[Unit]\nDescription=Lightweight Kubernetes\nAfter=network-online.target\n\n"
         "[Install]\nWantedBy=multi-user.target\n\n[Service]\nType=notify\n"

@@ -24,10 +24,10 @@ def _validator(api_version: str, kind: str) -> Draft202012Validator | None:
     group, _, version = api_version.rpartition("/")
     built_in = False
     for name, definition in _definitions().items():
-        for known in definition.get("x-kubernetes-group-version-kind", ()):
-            if known == {"group": group, "version": version, "kind": kind}:
+        for group_version_kind in definition.get("x-kubernetes-group-version-kind", ()):
+            if group_version_kind == {"group": group, "version": version, "kind": kind}:
                 return Draft202012Validator({"$defs": _definitions(), "$ref": f"#/$defs/{name}"})
-            built_in |= known["group"] == group
+            built_in |= group_version_kind["group"] == group
     if built_in:
         return None
     return Draft202012Validator({"$defs": _definitions(), "properties": {"metadata": {"$ref": f"#/$defs/{_METADATA}"}}})

@@ -157,7 +157,7 @@ def power_off(api: HetznerStandIn) -> None:
         server.power_off().wait_until_finished(max_retries=3000)
 
 
-def target(**more: Any) -> Target:
+def target(**overrides: Any) -> Target:
     """Return the configuration of a restore target."""
     defaults = {
         "provider": "hetzner",
@@ -165,14 +165,14 @@ def target(**more: Any) -> Target:
         "agents": ["k3s-w1", "k3s-w2"],
         "load_balancer": "k3s-lb",
     }
-    return Target.model_validate({**defaults, **more})
+    return Target.model_validate({**defaults, **overrides})
 
 
 def requested_resources(
-    document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **more: Any
+    document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **overrides: Any
 ) -> DesiredResources:
     """Return the resources that a restore of this topology requests."""
-    return plan_resources(document, target(**more), restore_id, [KEY], section="clusters.new", replace=replace)
+    return plan_resources(document, target(**overrides), restore_id, [KEY], section="clusters.new", replace=replace)
 
 
 def project_state(api: HetznerStandIn) -> dict[str, Any]:

@@ -24,10 +24,10 @@ _DOWNLOAD_DIRECTORY = Path(__file__).parents[1] / "build/prometheus"
 
 def program(name: str) -> str:
     """Return the path of a program, or skip the test if it is missing."""
-    found = shutil.which(name) or shutil.which(_DOWNLOAD_DIRECTORY / name)
-    if found is None:
-        pytest.skip(f"no {name} on this machine: tools/prometheus gets it")
-    return str(found)
+    path = shutil.which(name) or shutil.which(_DOWNLOAD_DIRECTORY / name)
+    if path is None:
+        pytest.skip(f"{name} is not installed: run tools/prometheus")
+    return str(path)
 
 
 def query_api(url: str, **fields: str) -> Any:

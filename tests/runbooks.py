@@ -50,8 +50,8 @@ class Page:
     def commands(self) -> list[list[str]]:
         """The arguments of each drkit command in shell blocks and inline code."""
         lines = [line for block in self.blocks for line in block.text.splitlines() if line.startswith("drkit ")]
-        found = [shlex.split(line, comments=True) for line in lines + _INLINE.findall(_FENCE.sub("", self.text))]
-        return [words[: words.index(">")] if ">" in words else words for words in found]
+        commands = [shlex.split(line, comments=True) for line in lines + _INLINE.findall(_FENCE.sub("", self.text))]
+        return [words[: words.index(">")] if ">" in words else words for words in commands]
 
     @property
     def settings(self) -> list[str]:

@@ -34,10 +34,10 @@ def docker(*arguments: str) -> subprocess.CompletedProcess[str]:
 def require_docker() -> None:
     """Skip the test if no Docker engine is reachable."""
     if shutil.which("docker") is None:
-        pytest.skip("no docker command: the scratch server in a container cannot be tried")
+        pytest.skip("the docker command is not installed")
     result = docker("version", "--format", "{{.Server.Version}}")
     if result.returncode != 0:
-        pytest.skip(f"no Docker engine answers: {result.stderr.strip()}")
+        pytest.skip(f"cannot reach the Docker engine: {result.stderr.strip()}")
 
 
 def ensure(major: int) -> str:
@@ -47,7 +47,7 @@ def ensure(major: int) -> str:
     """
     require_docker()
     if major not in _SUITES:
-        pytest.skip(f"no Debian suite is known whose own PostgreSQL is {major}")
+        pytest.skip(f"no known Debian suite ships PostgreSQL {major}")
     recipe = _RECIPE.format(major=major, suite=_SUITES[major], mirror="", tag="")
     version = hashlib.sha256(recipe.encode()).hexdigest()[:12]
     tag = f"{REPOSITORY}:{major}-{version}"
@@ -58,7 +58,7 @@ def ensure(major: int) -> str:
 
 def _build_image(major: int, tag: str) -> None:
     if os.geteuid() != 0 or shutil.which("debootstrap") is None:
-        pytest.skip(f"making the image {tag} needs root and debootstrap")
+        pytest.skip(f"building the image {tag} requires root and debootstrap")
     recipe = _RECIPE.format(major=major, suite=_SUITES[major], mirror=_mirror(), tag=tag)
     with tempfile.TemporaryDirectory(prefix="drkit-image-", dir="/var/tmp") as directory:
         log = Path(directory) / "log"

@@ -32,6 +32,6 @@ def sftp(key: Path, port: int, command: str) -> subprocess.CompletedProcess[str]
 def install_key(account: LoopbackStorageBox) -> str:
     """Install ``account.key`` as Hetzner documents it, and return the public key."""
     public = account.key.with_suffix(".pub").read_text()
-    done = ssh(account.full_key, account.port, "install-ssh-key", public)
-    assert "was installed in RFC4716 format" in done.stdout, done.stderr
+    result = ssh(account.full_key, account.port, "install-ssh-key", public)
+    assert "was installed in RFC4716 format" in result.stdout, result.stderr
     return public

@@ -5,14 +5,12 @@ Pages are written to be read in the repository. These hooks adapt their links an
 
 from __future__ import annotations
 
-import ast
 import inspect
 import json
 import os
 import re
-from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any
 
 import typer.main
 from markdown_it import MarkdownIt
@@ -21,7 +19,7 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from drkit.cli.main import app
-from drkit.common.config.model import Config
+from drkit.common.config.model import Config, field_descriptions, nested_models
 from drkit.common.config.sections import Secret
 from drkit.common.errors import EXIT_CODES
 
@@ -39,7 +37,7 @@ _TYPE_NAMES = {"string": "text", "integer": "number", "object": "mapping"}
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Add the files that are kept next to what they describe."""
+    """Add the pages from outside ``docs/``."""
     for pattern in _INCLUDED:
         for path in sorted(ROOT.glob(pattern)):
             files.append(File.generated(config, _site_path(path), abs_src_path=str(path)))
@@ -88,40 +86,20 @@ def _command_sections(command: Any, name: str, parent: Any) -> Iterator[str]:
 
 def _config_sections(model: type[BaseModel], path: str) -> Iterator[str]:
     """Yield the table of a model's keys, and then those of the models below it."""
-    descriptions, properties = _attribute_docstrings(model), model.model_json_schema()["properties"]
+    descriptions, properties = field_descriptions(model), model.model_json_schema()["properties"]
     heading = "###" if "." in path.removesuffix(".NAME") else "##"
     yield f"\n{heading} `{path or 'drkit.yaml'}`\n\n{inspect.getdoc(model)}\n"
     yield "| Key | Type | Default | Meaning |\n|---|---|---|---|"
     sections: list[str] = []
     for name, field in model.model_fields.items():
         key = field.alias or name
-        children = list(_nested_models(field.annotation))
-        summaries = (str(child.__doc__).partition("\n")[0] for child in children)
-        meaning = " ".join((descriptions.get(name) or " Or: ".join(summaries)).split())
+        children = [child for child in nested_models(field.annotation) if child is not Secret]
         default = "required" if field.is_required() else _format_default(field.default)
-        yield f"| `{key}` | {_format_type(properties[key])} | {default} | {meaning} |"
+        yield f"| `{key}` | {_format_type(properties[key])} | {default} | {descriptions[name]} |"
         suffix = {"array": "[]", "object": ".NAME"}.get(properties[key].get("type"), "")
         for child in children:
             sections += _config_sections(child, f"{path}.{key}{suffix}".lstrip("."))
     yield from sections
-
-
-def _nested_models(annotation: Any) -> Iterator[type[BaseModel]]:
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel) and annotation is not Secret:
-        yield annotation
-    for argument in get_args(annotation):
-        yield from _nested_models(argument)
-
-
-def _attribute_docstrings(model: type[BaseModel]) -> dict[str, str]:
-    """Read them here, because pydantic's ``use_attribute_docstrings`` would slow down the start of every command."""
-    found = {}
-    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
-        for pair in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])):
-            match pair:
-                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                    found[name] = text
-    return found
 
 
 def _format_type(schema: dict[str, Any]) -> str:

@@ -32,7 +32,7 @@ _SARIF_SCHEMA: Final = "https://json.schemastore.org/sarif-2.1.0.json"
 _SUMMARY_FINDINGS = 3
 _FULL_SHARE = 0.995
 _CONFIG_FILES = {"k3s": "/etc/rancher/k3s/config.yaml", "drkit": "drkit.yaml"}
-"""The file to edit, by ``Fix.by``."""
+"""The file to edit, by ``Fix.patch_kind``."""
 _APPLY_COMMAND = "kubectl apply --server-side --force-conflicts --filename -"
 """Fixes change fields that other field managers own, so conflicts must be forced."""
 
@@ -60,12 +60,10 @@ def render_html(audit: AuditResult, runbooks: Mapping[str, RunbookPage]) -> str:
 def _html_summary(audit: AuditResult) -> Iterator[str]:
     severities = [rule.severity for rule, _ in audit.findings()]
     counts = [(severity, severities.count(severity)) for severity in SEVERITIES]
-    state = (
-        f'<p class="state bad">{len(severities)} findings</p>'
-        if severities
-        else '<p class="state good">No findings.</p>'
-    )
-    yield state
+    if severities:
+        yield f'<p class="state bad">{len(severities)} findings</p>'
+    else:
+        yield '<p class="state good">No findings.</p>'
     facts = "".join(f'<div class="{name}"><dt>{name}</dt><dd>{number}</dd></div>' for name, number in counts)
     yield f'<dl class="facts">{facts}</dl>'
 
@@ -76,7 +74,7 @@ def _html_level(audit: AuditResult) -> Iterator[str]:
     yield (
         f'<h2>Level {level.number}: {escape_html(level.title)}</h2>\n<ol class="ladder" aria-hidden="true">{rungs}</ol>'
     )
-    yield f"<p>Tolerates {escape_html(level.bears)}. <small>{escape_html(level.why)}</small></p>"
+    yield f"<p>Tolerates {escape_html(level.tolerates)}. <small>{escape_html(level.reason)}</small></p>"
     if level.next:
         steps = "".join(f"<li>{escape_html(step)}</li>" for step in level.next)
         yield f"<p>To reach level {level.number + 1}:</p>\n<ul>{steps}</ul>"
@@ -96,14 +94,14 @@ def _html_finding(rule: AuditRule, finding: Finding, runbooks: Mapping[str, Runb
     if finding.fix.patch:
         text = json.dumps(dict(finding.fix.patch), indent=2, ensure_ascii=False)
         patch = (
-            f"<details><summary>as a patch ({escape_html(finding.fix.by)})</summary>"
+            f"<details><summary>as a patch ({escape_html(finding.fix.patch_kind)})</summary>"
             f"<pre>{escape_html(text)}</pre></details>"
         )
     if finding.fix.commands:
         patch += f"<pre>{escape_html(chr(10).join(finding.fix.commands))}</pre>"
     return (
-        f'<section class="finding {rule.severity}">\n<h3><b>{rule.severity}</b> {escape_html(finding.what)}</h3>\n'
-        f"<p>{escape_html(finding.said)}</p>\n<dl>{impact_row}<dt>Fix</dt><dd>{escape_html(finding.fix.how)}{patch}</dd>"
+        f'<section class="finding {rule.severity}">\n<h3><b>{rule.severity}</b> {escape_html(finding.subject)}</h3>\n'
+        f"<p>{escape_html(finding.message)}</p>\n<dl>{impact_row}<dt>Fix</dt><dd>{escape_html(finding.fix.advice)}{patch}</dd>"
         f"<dt>Rule</dt><dd>{rule.id}, {_runbook_link(rule, runbooks)}</dd></dl>\n</section>"
     )
 
@@ -136,7 +134,7 @@ def _html_outages(audit: AuditResult) -> Iterator[str]:
         f"{'with ' + escape_html(audit.what_if) if audit.what_if else 'with current settings'}</h2>"
     )
     longest = max(
-        (row.prediction.seconds + row.prediction.error for row in audit.outages if _is_bounded(row)), default=1.0
+        (row.prediction.seconds + row.prediction.error for row in audit.outages if not row.prediction.lasting), default=1.0
     )
     baseline_heading = '<th scope="col">before</th>' if audit.what_if else ""
     yield (
@@ -150,10 +148,6 @@ def _html_outages(audit: AuditResult) -> Iterator[str]:
             f"{baseline_cell}<td>{_html_bar(row, longest)}</td></tr>"
         )
     yield "</tbody>\n</table></div>"
-
-
-def _is_bounded(row: OutageRow) -> bool:
-    return not row.prediction.lasting
 
 
 def _html_bar(row: OutageRow, longest: float) -> str:
@@ -202,25 +196,23 @@ def render_sarif(audit: AuditResult) -> dict[str, Any]:
                 "automationDetails": {"id": f"drkit-audit/{audit.cluster}/"},
                 "results": [_sarif_result(audit, rule, finding, indexes) for rule, finding in audit.findings()],
                 "invocations": [
-                    {
-                        "executionSuccessful": True,
-                        "toolExecutionNotifications": [
-                            *(
-                                {
-                                    "level": "warning",
-                                    "message": {"text": f"not checked: {result.skip_reason}"},
-                                    "associatedRule": {"id": result.rule.id, "index": indexes[result.rule.id]},
-                                }
-                                for result in audit.rule_results
-                                if result.skip_reason
-                            ),
-                            *({"level": "note", "message": {"text": note}} for note in audit.limitations),
-                        ],
-                    }
+                    {"executionSuccessful": True, "toolExecutionNotifications": [*_sarif_notifications(audit)]}
                 ],
             }
         ],
     }
+
+
+def _sarif_notifications(audit: AuditResult) -> Iterator[dict[str, Any]]:
+    for index, result in enumerate(audit.rule_results):
+        if result.skip_reason:
+            yield {
+                "level": "warning",
+                "message": {"text": f"not checked: {result.skip_reason}"},
+                "associatedRule": {"id": result.rule.id, "index": index},
+            }
+    for note in audit.limitations:
+        yield {"level": "note", "message": {"text": note}}
 
 
 def _sarif_rule(rule: AuditRule) -> dict[str, Any]:
@@ -241,16 +233,16 @@ def _sarif_result(audit: AuditResult, rule: AuditRule, finding: Finding, indexes
     impact = f" Impact: {format_impact(finding)}." if format_impact(finding) else ""
     fix_lines = "".join(f"\n{line}" for line in format_fix(finding.fix))
     # The fingerprint leaves out the message, whose numbers change between runs.
-    fingerprint = hashlib.sha256(f"{audit.cluster}\0{rule.id}\0{finding.what}".encode()).hexdigest()
+    fingerprint = hashlib.sha256(f"{audit.cluster}\0{rule.id}\0{finding.subject}".encode()).hexdigest()
     return {
         "ruleId": rule.id,
         "ruleIndex": indexes[rule.id],
         "level": _SARIF_LEVELS[rule.severity],
-        "message": {"text": f"{finding.what}: {finding.said}.{impact} Fix: {finding.fix.how}.{fix_lines}"},
+        "message": {"text": f"{finding.subject}: {finding.message}.{impact} Fix: {finding.fix.advice}.{fix_lines}"},
         "locations": [
             {
                 "physicalLocation": {"artifactLocation": {"uri": rule.runbook}, "region": {"startLine": 1}},
-                "logicalLocations": [{"fullyQualifiedName": finding.what, "kind": "resource"}],
+                "logicalLocations": [{"fullyQualifiedName": finding.subject, "kind": "resource"}],
             }
         ],
         "partialFingerprints": {"drkit/v1": fingerprint},
@@ -260,10 +252,10 @@ def _sarif_result(audit: AuditResult, rule: AuditRule, finding: Finding, indexes
 def render_summary(audit: AuditResult) -> Iterator[str]:
     """Yield a report for one screen: the worst findings with their fix, and the rules behind all others."""
     yield printable(f"cluster {audit.cluster}, {audit.origin}: level {audit.level.number} of 4, {audit.level.title}")
-    findings = sorted(audit.findings(), key=lambda pair: SEVERITIES.index(pair[0].severity))
+    findings = list(audit.findings())
     for rule, finding in findings[:_SUMMARY_FINDINGS]:
-        yield printable(f"{rule.severity.upper():9}{rule.id}: {finding.what}")
-        yield printable(f"  fix: {finding.fix.how}")
+        yield printable(f"{rule.severity.upper():9}{rule.id}: {finding.subject}")
+        yield printable(f"  fix: {finding.fix.advice}")
     for severity in SEVERITIES:
         if ids := [rule.id for rule, _ in findings[_SUMMARY_FINDINGS:] if rule.severity == severity]:
             yield f"{severity.upper():9}{len(ids)} more: {', '.join(dict.fromkeys(ids))}"
@@ -283,8 +275,8 @@ def render_summary(audit: AuditResult) -> Iterator[str]:
 def render_text(audit: AuditResult) -> Iterator[str]:
     """Yield the lines of the terminal report, with control characters escaped. The caller masks secrets."""
     yield f"cluster {printable(audit.cluster)}, {audit.origin}, {audit.taken}"
-    yield f"level {audit.level.number} of 4: {audit.level.title}; tolerates {audit.level.bears}"
-    yield printable(f"  {audit.level.why}")
+    yield f"level {audit.level.number} of 4: {audit.level.title}; tolerates {audit.level.tolerates}"
+    yield printable(f"  {audit.level.reason}")
     for step in audit.level.next:
         yield f"  to level {audit.level.number + 1}: {step}"
     yield ""
@@ -309,21 +301,18 @@ def _text_findings(audit: AuditResult) -> Iterator[str]:
     findings = list(audit.findings())
     if not findings:
         yield "no findings"
-    for severity in SEVERITIES:
-        for rule, finding in findings:
-            if rule.severity != severity:
-                continue
-            yield f"{severity.upper():9}{rule.id}: {printable(finding.what)}"
-            yield printable(f"         {finding.said}")
-            if impact := format_impact(finding):
-                yield printable(f"         impact: {impact}")
-            yield printable(f"         fix: {finding.fix.how} ({rule.runbook})")
-            yield from (printable(f"           {line}") for line in format_fix(finding.fix))
-    if findings:
-        counts = [(sum(rule.severity == severity for rule, _ in findings), severity) for severity in SEVERITIES]
-        yield ""
-        yield f"{len(findings)} findings: " + ", ".join(f"{number} {name}" for number, name in counts if number)
-        yield f"show the runbook for a finding: drkit runbook {findings[0][0].id}"
+        return
+    for rule, finding in findings:
+        yield f"{rule.severity.upper():9}{rule.id}: {printable(finding.subject)}"
+        yield printable(f"         {finding.message}")
+        if impact := format_impact(finding):
+            yield printable(f"         impact: {impact}")
+        yield printable(f"         fix: {finding.fix.advice} ({rule.runbook})")
+        yield from (printable(f"           {line}") for line in format_fix(finding.fix))
+    counts = [(sum(rule.severity == severity for rule, _ in findings), severity) for severity in SEVERITIES]
+    yield ""
+    yield f"{len(findings)} findings: " + ", ".join(f"{number} {name}" for number, name in counts if number)
+    yield f"show the runbook for a finding: drkit runbook {findings[0][0].id}"
 
 
 def _text_outages(audit: AuditResult) -> Iterator[str]:
@@ -375,9 +364,9 @@ def format_fix(fix: Fix) -> tuple[str, ...]:
     if not fix.patch:
         return commands
     patch = json.dumps(dict(fix.patch), ensure_ascii=False)
-    if fix.by == "apply":
+    if fix.patch_kind == "apply":
         return (f"$ {shell_command('printf', '%s', patch)} | {_APPLY_COMMAND}", *commands)
-    return (f"{_CONFIG_FILES[fix.by]}: {patch}", *commands)
+    return (f"{_CONFIG_FILES[fix.patch_kind]}: {patch}", *commands)
 
 
 def pair_with_baseline(rows: tuple[OutageRow, ...], baseline: tuple[OutageRow, ...]) -> list[tuple[OutageRow, str]]:

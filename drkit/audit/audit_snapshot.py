@@ -44,19 +44,16 @@ _ETCD_ROLE: Final = "node-role.kubernetes.io/etcd"
 
 
 # Optional parts of a snapshot. A rule that needs an unavailable part is reported as not checked.
-PROVIDER, BALANCER, BACKUPS, ETCD, CERTIFICATES, REPLICATION, DRILLS, DATASTORE, SERVED, PATCHES = (
-    "provider",
-    "balancer",
-    "backups",
-    "etcd",
-    "certificates",
-    "replication",
-    "drills",
-    "datastore",
-    "served",
-    "patches",
-)
-
+PROVIDER: Final = "provider"
+BALANCER: Final = "balancer"
+BACKUPS: Final = "backups"
+ETCD: Final = "etcd"
+CERTIFICATES: Final = "certificates"
+SERVED: Final = "served"
+REPLICATION: Final = "replication"
+DRILLS: Final = "drills"
+DATASTORE: Final = "datastore"
+PATCHES: Final = "patches"
 
 NO_DRILL: Final = "no drill with a prediction is recorded on this machine"
 

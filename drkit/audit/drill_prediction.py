@@ -53,7 +53,7 @@ def trace_request_path(snapshot: AuditSnapshot, settings: TimingSettings, drill:
         return RequestPath(ports=(str(port),) if balanced else (), services=(API_SERVICE,))
     target = target_for_probe(settings, probe)
     workloads = [workload for workload in settings.workloads if probe.kind == HTTP and str(workload) == target.workload]
-    services = {service for workload in workloads for service in workload.asks}
+    services = {service for workload in workloads for service in workload.database_services}
     resolves = bool(services) or probe.kind == DNS
     services.update(filter(None, [probe.options.get("service")]))
     poolers = [pooler for pooler in settings.poolers if str(pooler) in services]

@@ -71,19 +71,16 @@ class AvailabilityLevel:
 
     Attributes:
         number: 0 to 4.
-        bears: the failures that the cluster tolerates.
-        why: the observations that determine the level.
+        tolerates: the failures that the cluster tolerates.
+        reason: the observations that determine the level.
         next: steps to the next level; empty at level 4.
     """
 
     number: int
     title: str
-    bears: str
-    why: str
+    tolerates: str
+    reason: str
     next: tuple[str, ...]
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 @dataclass(frozen=True)
@@ -124,15 +121,15 @@ class AuditResult:
     def as_json(self) -> dict[str, Any]:
         return {
             "cluster": self.cluster,
-            "of": self.origin,
+            "origin": self.origin,
             "taken": self.taken,
             "what_if": self.what_if,
-            "level": self.level.as_json(),
+            "level": asdict(self.level),
             "findings": [{**rule.as_json(), **finding.as_json()} for rule, finding in self.findings()],
             "unchecked": [
-                {"id": result.rule.id, "why": result.skip_reason} for result in self.rule_results if result.skip_reason
+                {"id": result.rule.id, "reason": result.skip_reason} for result in self.rule_results if result.skip_reason
             ],
-            "untold": list(self.limitations),
+            "limitations": list(self.limitations),
             "predictions": [row.as_json() for row in self.outages],
             "before": [row.as_json() for row in self.baseline],
             "settings": self.settings.as_json(),

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 _TARGET_UPDATE = DurationRange(0, 1)
 """Time until a load balancer applies a change of its targets."""
-_MAJORITY = 2
 
 _DELETION_DETECTED = DurationRange(0, 3)
 _STAND_IN_SYNCHRONOUS = DurationRange(3, 12)
@@ -78,7 +77,7 @@ def _isolated_target_paths(failure: FailureCase, backend: WorkloadTiming | None,
     if backend is None or set(backend.nodes) != {failure.node}:
         return [path]
     # The local pod still responds, unless it needs a database on another node.
-    return [as_optional(path)] if backend.asks else []
+    return [as_optional(path)] if backend.database_services else []
 
 
 def _service_paths(
@@ -140,17 +139,12 @@ def dns_lookup_paths(settings: TimingSettings, failure: FailureCase) -> list[Fai
     """
     if failure.kind not in {POD_DELETED, NODE_DOWN}:
         return []
-    return [as_optional(path) for path in _service_paths(settings, failure, find_coredns(settings))]
+    return [as_optional(path) for path in dns_paths(settings, failure)]
 
 
 def find_coredns(settings: TimingSettings) -> WorkloadTiming | None:
     """Return the CoreDNS workload, if there is one."""
-    matching = (
-        workload
-        for workload in settings.workloads
-        if workload.name == "coredns" and workload.namespace == "kube-system"
-    )
-    return next(matching, None)
+    return next((workload for workload in settings.workloads if str(workload) == "kube-system/coredns"), None)
 
 
 def kube_api_paths(settings: TimingSettings, target: ProbeTarget, failure: FailureCase) -> list[FailurePath]:
@@ -160,7 +154,7 @@ def kube_api_paths(settings: TimingSettings, target: ProbeTarget, failure: Failu
     remaining = settings.etcd - 1
     without_quorum = settings.etcd > 1 and remaining < settings.etcd // 2 + 1
     server = target.server or settings.servers[0]
-    if server == failure.node and (failure.kind == NODE_DOWN or settings.etcd >= _MAJORITY):
+    if server == failure.node and (failure.kind == NODE_DOWN or settings.etcd > 1):
         return [until_reverted(failure.duration, step_durations.REBOOT)]
     if without_quorum:
         return [until_reverted(failure.duration, step_durations.etcd_election_time(settings))]
@@ -249,15 +243,9 @@ def _pooler_dns_paths(
     share = sum(node == failure.node for node in resolvers.nodes) / max(1, len(resolvers.nodes))
     if not share or detection is None:
         return []
-    reconnection = DurationRange(0, pooler.unresolved.value)
-    return [
-        as_optional(
-            FailurePath(
-                ((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL), (RECONNECTION, reconnection)),
-                share,
-            )
-        )
-    ]
+    reconnection = DurationRange(0, pooler.nxdomain_ttl.value)
+    steps = ((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL), (RECONNECTION, reconnection))
+    return [as_optional(FailurePath(steps, share))]
 
 
 def reconnection_time(pooler: PoolerTiming | None) -> DurationRange:

@@ -84,11 +84,13 @@ def collect_snapshot(config: Config, now: datetime) -> AuditSnapshot:
             "cannot audit the live cluster: cluster.kubeconfig is not set",
             "set it in drkit.yaml, or audit a backup: drkit audit --point latest",
         )
-    snapshot = _with_drills(with_provider(collect_objects(api, now), config), config.cluster.name)
+    snapshot = with_provider(collect_objects(api, now), config)
+    snapshot = _with_drills(snapshot, config.cluster.name)
     snapshot = with_servers(snapshot, config.cluster)
-    return with_patches(
-        _with_replication_lag(with_secret_services(_with_ingress_certificates(snapshot, api), api), api), api, config
-    )
+    snapshot = _with_ingress_certificates(snapshot, api)
+    snapshot = with_secret_services(snapshot, api)
+    snapshot = _with_replication_lag(snapshot, api)
+    return with_patches(snapshot, api, config)
 
 
 def with_patches(snapshot: AuditSnapshot, api: HttpApi, config: Config) -> AuditSnapshot:
@@ -298,10 +300,10 @@ def summarize_backups(
                 source.source,
                 None if source.age is None else float(source.age),
                 _source_age_limit(config, source.kind),
-                parse_timestamp(source.proven) if source.proven else None,
+                parse_timestamp(source.verified_at) if source.verified_at else None,
             )
             for source in status.sources
-            if not source.gone  # a removed source cannot be backed up again
+            if not source.removed  # a removed source cannot be backed up again
         ),
         complete=not catalog.points or not catalog.points[0].incomplete_in,
         verified=max(verified, default=None),

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from cryptography.x509 import Certificate as Parsed
+    from cryptography.x509 import Certificate
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.nodes.inventory import ClusterMember
@@ -147,7 +147,7 @@ def _leaf_certificate(kind: str, location: str, text: bytes) -> list[Certificate
     ]
 
 
-def _load_pem(text: bytes) -> list[Parsed]:
+def _load_pem(text: bytes) -> list[Certificate]:
     from cryptography import x509  # noqa: PLC0415 - slow import
 
     try:
@@ -156,7 +156,7 @@ def _load_pem(text: bytes) -> list[Parsed]:
         return []
 
 
-def _trusted_until(authority: Parsed, chain: Sequence[Parsed]) -> datetime:
+def _trusted_until(authority: Certificate, chain: Sequence[Certificate]) -> datetime:
     """Return the expiry of a CA or of its longest-lived issuer in the chain, whichever is earlier.
 
     After a rotation, the file also holds the old root, which cross-signs the new self-signed root (k3s:
@@ -191,11 +191,9 @@ def with_servers(snapshot: AuditSnapshot, cluster: ClusterConfig) -> AuditSnapsh
     missing += [] if snapshot.etcd or snapshot.datastore not in {"", "embedded-etcd"} else [ETCD]
     missing += [] if snapshot.certificates else [CERTIFICATES]
     # Audit the servers that responded, but report the others so that they do not appear healthy.
-    return (
-        snapshot.with_unknown(missing, reason)
-        if missing
-        else replace(snapshot, limitations=(*snapshot.limitations, *problems))
-    )
+    if missing:
+        return snapshot.with_unknown(missing, reason)
+    return replace(snapshot, limitations=(*snapshot.limitations, *problems))
 
 
 def with_k3s_args(snapshot: AuditSnapshot, hosts: Iterable[Node]) -> AuditSnapshot:
@@ -228,15 +226,15 @@ def _inspect_server(machine: ClusterMember, cluster: ClusterConfig) -> _ServerIn
             parse_certificates(machine.name, detect.read_matching_files(node, _CERTIFICATE_FILES))
         )
         if result.datastore == "embedded-etcd":
-            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node, ("sh", "-c", _METRICS_SCRIPT)))
+            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node))
     except (DrkitError, DeadlineExceeded) as error:
         message = error.message if isinstance(error, DrkitError) else str(error)
         result.problem = message if machine.name in message else f"{machine.name}: {message}"
     return result
 
 
-def _fetch_metrics(node: Node, argv: Sequence[str]) -> str:
-    result = node.run(argv, deadline=_DEADLINE_SECONDS)
+def _fetch_metrics(node: Node) -> str:
+    result = node.run(("sh", "-c", _METRICS_SCRIPT), deadline=_DEADLINE_SECONDS)
     if result.status != 0:
         raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
     return result.stdout.decode(errors="replace")

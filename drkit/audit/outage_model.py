@@ -1,4 +1,7 @@
-"""The outage model: probe targets, failures, and the paths on which requests fail."""
+"""The outage model: failures, the paths on which requests fail, and how long each recovery step takes.
+
+Each formula names its source.
+"""
 
 from __future__ import annotations
 
@@ -154,9 +157,7 @@ def combine_paths(
         balanced = any(path.steps[-1][0] == BALANCER and span.high > total.high for path, span in timed)
         parts = _add_to_part(parts, BALANCER if balanced else parts[-1][0], rest)
     rounded = tuple((name, round(seconds, 3)) for name, seconds in parts if round(seconds, 3) > 0)
-    succeeding = 1.0
-    for path in paths:
-        succeeding *= 1 - path.share
+    succeeding = math.prod(1 - path.share for path in paths)
     return OutagePrediction(
         seconds=round(sum(seconds for _, seconds in rounded), 3),
         error=round(outage.error, 3),

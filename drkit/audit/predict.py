@@ -90,7 +90,7 @@ def _backend_database_paths(
 ) -> Iterator[FailurePath]:
     """Yield the paths of the databases that a workload uses. A request may or may not need them."""
     for workload in settings.workloads:
-        for service in workload.asks if str(workload) == target.workload else ():
+        for service in workload.database_services if str(workload) == target.workload else ():
             database = _write_target(settings, service)
             if database is not None:
                 yield from map(as_optional, failure_paths.sql_paths(settings, database, failure))

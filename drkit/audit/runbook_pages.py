@@ -1,4 +1,4 @@
-"""Loading of the runbook pages that ship with drkit."""
+"""Load the runbooks that ship with drkit, and replace their example names with the user's own."""
 
 from __future__ import annotations
 

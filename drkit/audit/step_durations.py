@@ -139,10 +139,8 @@ def unresponsive_target_time(check: HealthCheckTiming) -> DurationRange:
     This takes ``retries`` checks, one every ``interval``, plus the ``timeout`` of the last: at most 55 s with 15/10/3,
     and 10 s with 3/1/3. Source: Hetzner Cloud API, load balancers, health check.
     """
-    interval, retries = check.interval.value, check.retries.value
-    return DurationRange(interval * (retries - 1), interval * retries) + DurationRange(
-        check.timeout.value, check.timeout.value
-    )
+    interval, retries, timeout = check.interval.value, check.retries.value, check.timeout.value
+    return DurationRange(interval * (retries - 1) + timeout, interval * retries + timeout)
 
 
 def refusing_target_time(check: HealthCheckTiming) -> DurationRange:
@@ -152,10 +150,8 @@ def refusing_target_time(check: HealthCheckTiming) -> DurationRange:
 
 def probe_failure_time(times: KubeletProbeTiming) -> DurationRange:
     """Return the time until a kubelet probe of an unresponsive container reaches its failure threshold."""
-    period, failures = times.period.value, times.failures.value
-    return DurationRange(period * (failures - 1), period * failures) + DurationRange(
-        times.timeout.value, times.timeout.value
-    )
+    period, failures, timeout = times.period.value, times.failures.value, times.timeout.value
+    return DurationRange(period * (failures - 1) + timeout, period * failures + timeout)
 
 
 def pod_ready_time(workload: WorkloadTiming) -> DurationRange:

@@ -1,6 +1,6 @@
 """Accept a vault that was restored from an older copy, such as a snapshot of the Storage Box.
 
-One write does it for all machines: it stores the signed record, moves the repository's nonce past the lost backups, and
+One write covers all machines: it stores the signed record, moves the repository's nonce past the lost backups, and
 makes the repository newer than any state that Borg has recorded.
 """
 
@@ -54,7 +54,7 @@ def is_rolled_back(vault: BorgVault) -> bool:
 def accept_vault_rollback(
     config: Config, vault: BorgVault, clock: Clock, reporter: Reporter, *, plan: bool
 ) -> RollbackOutcome:
-    """Accept the vault as it is now; with ``plan``, only report what that means. Safe to repeat.
+    """Accept the vault as it is now; with ``plan``, only report what was lost. Safe to repeat.
 
     Raises:
         VerificationFailed: the address holds another repository; nothing was changed.
@@ -67,13 +67,13 @@ def accept_vault_rollback(
     ):
         view = vault.with_state_in(directory)
         repository_id = _require_same_repository(view)
-        kept = archive_names.sealed_point_ids(cluster, (archive.name for archive in view.archives()))
+        remaining = archive_names.sealed_point_ids(cluster, (archive.name for archive in view.archives()))
         recorded = read_recorded_archives(vault, cluster)
-        lost = sorted(archive_names.sealed_point_ids(cluster, recorded.archives) - kept)
+        lost = sorted(archive_names.sealed_point_ids(cluster, recorded.archives) - remaining)
         if not plan:
             now = clock.now()
             record = accepted_losses.Rollback(
-                cluster=cluster, vault=vault.name, at=_cutoff(now, lost), kept=sorted(kept)
+                cluster=cluster, vault=vault.name, at=_cutoff(now, lost), remaining=sorted(remaining)
             )
             local_state.skip_used_nonces(vault.paths, view.paths, repository_id, now)
             try:
@@ -87,17 +87,17 @@ def accept_vault_rollback(
                 raise
             local_state.adopt_state(vault.paths, view.paths, repository_id)
             _update_recorded_archives(vault, record, signed)
-    return RollbackOutcome(vault=vault.name, newest=max(kept, default=None), lost=lost)
+    return RollbackOutcome(vault=vault.name, newest=max(remaining, default=None), lost=lost)
 
 
 def _require_same_repository(vault: BorgVault) -> str:
-    found, known = vault.info().repository_id, local_state.known_repositories(vault.identity)
-    if known and found not in known:
+    repository_id, known_ids = vault.info().repository_id, local_state.known_repositories(vault.identity)
+    if known_ids and repository_id not in known_ids:
         raise VerificationFailed(
-            f"vault {vault.name} holds another repository ({found}), not an older state of its own",
+            f"vault {vault.name} holds another repository ({repository_id}), not an older state of its own",
             f"restore the right directory to {vault.repository.url}",
         )
-    return found
+    return repository_id
 
 
 def _cutoff(now: datetime, lost: Collection[str]) -> str:
@@ -119,7 +119,7 @@ def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
 
 
 def _update_recorded_archives(vault: BorgVault, record: Rollback, signed: str) -> None:
-    """Record the points that came back and forget the lost ones. Other damage stays on record."""
+    """Record the points that reappeared and forget the lost ones. Other damage stays on record."""
     before = read_recorded_archives(vault, record.cluster)
     present = record_from_listing(record.cluster, catalog.list_vault(record.cluster, vault))
     archives = {name: archive_id for name, archive_id in before.archives.items() if not record.explains(name)}
@@ -128,7 +128,7 @@ def _update_recorded_archives(vault: BorgVault, record: Rollback, signed: str) -
         before,
         archives={**present.archives, **archives},
         comments={**present.comments, **comments},
-        removed=[point for point in before.removed if point not in record.kept],
+        removed=[point for point in before.removed if point not in record.remaining],
         rollbacks=[*before.rollbacks, signed],
     )
     write_recorded_archives(vault, record.cluster, after)

@@ -24,7 +24,7 @@ from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError, Interrupted
 from drkit.common.state import remove_orphans
 from drkit.points import archive_names, removed_sources, signing
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import FAILED
 from drkit.points.descriptor import Descriptor, SourceEntry
 from drkit.points.missing_archives import record_sealed_point, records_for_descriptor
 from drkit.vault.local_state import acquire_vault_lock
@@ -170,12 +170,10 @@ class BackupRun:
                 "check the clock with timedatectl"
             )
             return now
-        warning = (
-            f"this machine's clock ({format_timestamp(now)}) is not after the "
-            f"newest recovery point ({format_timestamp(newest)}); "
-            "the new one is dated one second after it"
+        self._warn(
+            f"this machine's clock ({format_timestamp(now)}) is not after the newest recovery point "
+            f"({format_timestamp(newest)}); the new one is dated one second after it"
         )
-        self._warn(warning)
         return newest + _ONE_SECOND
 
     def _store_all(
@@ -205,11 +203,11 @@ class BackupRun:
     ) -> Descriptor:
         """Return the unsigned descriptor, or raise the reason why nothing was stored."""
         entries = tuple(self._fail_if_vault_full(entry) for entry in stored)
-        touched = {entry.vault for entry in entries if entry.stored}
-        if not touched:
+        used_vaults = {entry.vault for entry in entries if entry.stored}
+        if not used_vaults:
             self._raise_nothing_stored(entries)
         self._report_shared_errors()
-        for name in touched:
+        for name in used_vaults:
             in_vault = [entry for entry in entries if entry.vault == name]
             self._source_names[name] = self._report_source_changes(name, in_vault)
         return Descriptor(
@@ -221,18 +219,18 @@ class BackupRun:
             versions={"drkit": __version__},
             warnings=tuple(self._warnings),
             volumes=tuple({**asdict(volume), "used_by": list(volume.used_by)} for volume in request.volumes),
-            earlier=records_for_descriptor((self._vaults[name] for name in sorted(touched)), self._cluster),
+            earlier=records_for_descriptor((self._vaults[name] for name in sorted(used_vaults)), self._cluster),
         )
 
     def _seal(
         self, request: BackupRequest, draft: Descriptor, signer: Signer, ready: Mapping[str, PreparedVault]
     ) -> BackupOutcome:
         """Compare the point with earlier ones, sign its descriptor and store it in each vault that got a source."""
-        touched = {entry.vault for entry in draft.sources if entry.stored}
+        used_vaults = {entry.vault for entry in draft.sources if entry.stored}
         reviewed = PointReview(descriptor=draft)
         if not request.part_of:
-            vaults = [self._vaults[name] for name in sorted(touched)]
-            empty = [name for name in touched if ready[name].empty]
+            vaults = [self._vaults[name] for name in sorted(used_vaults)]
+            empty = [name for name in used_vaults if ready[name].empty]
             reviewed = review_point(self._config, draft, vaults, self._reporter, empty=empty)
         sealed = reviewed.descriptor
         part = archive_names.PART if request.part_of else archive_names.DESCRIPTOR
@@ -242,7 +240,7 @@ class BackupRun:
             self._seal_in(self._writers[name], sealed, seal)
             prepare_vaults.write_source_names(self._vaults[name], self._cluster, self._source_names[name])
 
-        unsealed = sealing.seal_vaults(touched, seal_vault, self._reporter)
+        unsealed = sealing.seal_vaults(used_vaults, seal_vault, self._reporter)
         return BackupOutcome(sealed, unsealed, reviewed.notices)
 
     def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
@@ -305,7 +303,7 @@ class BackupRun:
         """Mark an entry as failed if its vault filled up: it is never sealed, and the next run removes it."""
         writer = self._writers.get(entry.vault)
         if entry.stored and writer is not None and writer.full and writer.fatal is not None:
-            return replace(entry, status=descriptors.FAILED, error=writer.fatal.message)
+            return replace(entry, status=FAILED, error=writer.fatal.message)
         return entry
 
     def _remove_markers(self, vaults: Iterable[str], point: str) -> None:

@@ -37,7 +37,8 @@ _CLIENTS = """select pid from pg_stat_activity where datname = current_database(
 # The session's own value may come from drkit's role, and then says nothing about other clients.
 _IS_READ_ONLY = f"""select current_database(), bool_or(split_part(setting, '=', 2)::bool)
   from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid, unnest(s.setconfig) as setting
- where datname = current_database() and s.setrole = 0 and split_part(setting, '=', 1) = '{_NAME}'"""  # noqa: S608 - a constant
+ where datname = current_database() and s.setrole = 0
+   and split_part(setting, '=', 1) = '{_NAME}'"""  # noqa: S608 - a constant
 # TRUNCATE, CREATE and DROP count no rows, but change the files.
 _WRITES = """select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint,
  (select sum(relfilenode::bigint)::bigint from pg_class where relpersistence <> 't'),
@@ -79,7 +80,8 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
 
 def reopen(sources: Sequence[Source]) -> list[str]:
     """Revert ``read_only``, and return the sources that were read-only."""
-    reopened, failures = [], [source.error.message for source in sources if isinstance(source, FailedSource)]
+    reopened = []
+    failures = [source.error.message for source in sources if isinstance(source, FailedSource)]
     for source in _databases(sources):
         try:
             with _session(source) as session:
@@ -136,7 +138,7 @@ def _disconnect(source: _Database, session: SqlSession) -> None:
     deadline = time.monotonic() + _DISCONNECT_SECONDS
     while session.execute(terminate).fetchall():
         if time.monotonic() > deadline:
-            raise SourceFailed(f"{source.name}: sessions do not end", "see pg_stat_activity")
+            raise SourceFailed(f"{source.name}: timed out waiting for client sessions to end", "see pg_stat_activity")
         process.pause(0.2)
 
 

@@ -35,9 +35,8 @@ def get_job(api: KubeApi, environment: Mapping[str, str] = os.environ) -> Object
     """
     namespace, name = environment.get(NAMESPACE, ""), environment.get(NAME, "")
     if not namespace or not name:
-        raise ConfigurationError(
-            f"sealing: {NAMESPACE} and {NAME} do not name a Job", "run it only in the pods from `cronjobs render`"
-        )
+        message = f"sealing: {NAMESPACE} and {NAME} do not name a Job"
+        raise ConfigurationError(message, "run it only in the pods from `cronjobs render`")
     return api.get(f"/apis/batch/v1/namespaces/{quote(namespace, safe='')}/jobs/{quote(name, safe='')}")
 
 
@@ -50,14 +49,16 @@ def shared_point_id(job: Object) -> str:
 def others_are_done(job: Object, own_index: int) -> bool:
     """Return whether all other pods have completed or failed permanently."""
     status = job.get("status") or {}
-    ended = parse_indexes(str(status.get("completedIndexes") or "")) | parse_indexes(
-        str(status.get("failedIndexes") or "")
-    )
-    return set(range(int(job["spec"]["completions"]))) - {own_index} <= ended
+    completed = parse_indexes(str(status.get("completedIndexes") or ""))
+    failed = parse_indexes(str(status.get("failedIndexes") or ""))
+    return set(range(int(job["spec"]["completions"]))) - {own_index} <= completed | failed
 
 
 def parse_indexes(text: str) -> set[int]:
-    """Expand a list of ranges such as ``0-2,5``."""
+    """Expand a list of ranges from a Job's status, such as ``0-2,5``.
+
+    See https://kubernetes.io/docs/concepts/workloads/controllers/job/#backoff-limit-per-index
+    """
     numbers: set[int] = set()
     for part in filter(None, text.split(",")):
         first, _, last = part.partition("-")

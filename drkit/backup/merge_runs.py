@@ -1,4 +1,4 @@
-"""Merging of parallel backup runs, each with its own vault, into one recovery point.
+"""Merging of the parallel backup runs of an Indexed Job, each with its own vault, into one recovery point.
 
 A ``BackupRun`` with ``part_of`` stores a signed partial descriptor next to its archives. The last run merges these
 parts, stores the full descriptor in every vault and deletes the parts. Until then there is no recovery point, and
@@ -20,7 +20,7 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES, source_matches
 from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed
 from drkit.points import archive_names, catalog, signing
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import FAILED, decode_descriptor
 from drkit.points.descriptor import Descriptor, SourceEntry
 from drkit.points.missing_archives import record_sealed_point, records_for_descriptor
 from drkit.vault.local_state import acquire_vault_lock
@@ -90,7 +90,7 @@ def _read_parts(cluster: str, vaults: Mapping[str, Vault], point: str, verifier:
     for name, vault in vaults.items():
         try:
             present = {archive.name: archive.archive_id for archive in vault.archives()}
-            if (descriptor_name := str(archive_names.ArchiveName(cluster, point, archive_names.DESCRIPTOR))) in present:
+            if (descriptor_name := archive_names.descriptor_name(cluster, point)) in present:
                 parts.merged = _decode_part(
                     catalog.read_descriptor_text(vault, descriptor_name), point, cluster, name, verifier
                 )
@@ -106,7 +106,7 @@ def _read_parts(cluster: str, vaults: Mapping[str, Vault], point: str, verifier:
 
 
 def _decode_part(text: bytes, point: str, cluster: str, vault: str, verifier: Verifier) -> Descriptor:
-    part = descriptors.decode_descriptor(text, verifier, hashlib.sha256(text).hexdigest())
+    part = decode_descriptor(text, verifier, hashlib.sha256(text).hexdigest())
     if part.id != point or archive_names.slug(part.cluster) != cluster:
         raise VerificationFailed(
             f"vault {vault}: the partial descriptor belongs to {part.id} of cluster {part.cluster}"
@@ -116,7 +116,7 @@ def _decode_part(text: bytes, point: str, cluster: str, vault: str, verifier: Ve
 
 def _fail_if_missing(entry: SourceEntry, present: Mapping[str, str]) -> SourceEntry:
     if entry.stored and present.get(entry.archive) != entry.archive_id:
-        return replace(entry, status=descriptors.FAILED, error="its archive disappeared after it was stored")
+        return replace(entry, status=FAILED, error="its archive disappeared after it was stored")
     return entry
 
 
@@ -146,7 +146,7 @@ def _failed_entry(name: str, reason: str, created: datetime) -> SourceEntry:
         name=name,
         kind="database",
         vault=DATABASES,
-        status=descriptors.FAILED,
+        status=FAILED,
         ended=format_timestamp(created),
         error=f"no run stored it{': ' if reason else ''}{reason}",
     )

@@ -59,10 +59,8 @@ def last_sealed_path(vault: Vault) -> Path:
 
 def write_last_sealed(vault: Vault, cluster: str, created: datetime) -> None:
     """Record the time of a point that this machine has sealed."""
-    state.write_durably(
-        last_sealed_path(vault),
-        json.dumps({**state.read_strings(last_sealed_path(vault)), cluster: format_timestamp(created)}),
-    )
+    path = last_sealed_path(vault)
+    state.write_durably(path, json.dumps({**state.read_strings(path), cluster: format_timestamp(created)}))
 
 
 def read_last_sealed(vault: Vault, cluster: str) -> datetime | None:
@@ -135,13 +133,13 @@ def _parse_archive(cluster: str, name: str) -> archive_names.ArchiveName | None:
 
 
 def _is_abandoned(point: str, now: datetime, sealed: Iterable[str]) -> bool:
-    began = archive_names.point_time(point)
-    if began is None or now - began <= ABANDONED_AFTER:
+    started = archive_names.point_time(point)
+    if started is None or now - started <= ABANDONED_AFTER:
         return False
     # A jump of the clock shows as one long gap between backups, so the longest gap does not count.
-    since = sorted(time for time in map(archive_names.point_time, sealed) if time and began < time < now)
-    longest_gap = max(later - earlier for earlier, later in pairwise([began, *since, now]))
-    return now - began - longest_gap >= _CONFIRMED_AGE
+    sealed_since = sorted(time for time in map(archive_names.point_time, sealed) if time and started < time < now)
+    longest_gap = max(later - earlier for earlier, later in pairwise([started, *sealed_since, now]))
+    return now - started - longest_gap >= _CONFIRMED_AGE
 
 
 @dataclass(frozen=True)
@@ -197,11 +195,9 @@ def _prepare_vault(
         # Nothing to clean up. Skip the listing: the first Borg call will detect a missing repository.
         return PreparedVault(vault, newest=last_sealed)
     archives = _create_or_list(vault, reporter) if last_sealed is None else _list_existing(vault)
-    sealed = (
-        _sealed_in_any(cluster, [other for other in all_vaults.values() if other is not vault])
-        if orphaned_archives(cluster, archives, crashed, clock.now())
-        else frozenset()
-    )
+    sealed: frozenset[str] | None = frozenset()
+    if orphaned_archives(cluster, archives, crashed, clock.now()):
+        sealed = _sealed_in_any(cluster, [other for other in all_vaults.values() if other is not vault])
     if sealed is None:
         reporter.note(f"vault {vault.name}: keeping unsealed archives until all vaults are reachable")
     else:

@@ -16,7 +16,8 @@ from drkit.backup import prepare_vaults
 from drkit.common.config.sections import WAL
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.text_format import first_lines
-from drkit.points import accepted_losses, archive_names, catalog, removed_sources, retention, shrinkage
+from drkit.points import accepted_losses, archive_names, removed_sources, retention, shrinkage
+from drkit.points.catalog import build_catalog, list_vaults, open_descriptor
 from drkit.points.missing_archives import (
     find_missing_archives,
     merge_reported_archives,
@@ -109,7 +110,7 @@ class PruneRun:
         """Apply each vault's retention rules.
 
         Args:
-            carry_out: if false, only report what would be removed.
+            apply: if false, only report what would be removed.
             accepted: points whose missing or changed archives the user acknowledges, now and for later runs.
 
         Raises:
@@ -120,12 +121,12 @@ class PruneRun:
         with ExitStack() as stack:
             if carry_out:
                 self._lock(stack, "drkit prune")
-            states, catalogue = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
+            states, catalog = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
             expired = self._expired_wal(accepted, record=carry_out)
             results = []
             unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
-                points = [point for point in catalogue.points if state.vault.name in point.vaults]
+                points = [point for point in catalog.points if state.vault.name in point.vaults]
                 needed = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in unfinished}
                 kept = {
                     **needed,
@@ -140,7 +141,7 @@ class PruneRun:
                 for vault, names in expired.items():
                     self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
-                    listed = {point.id for point in catalogue.points if {*point.vaults} - {state.vault.name}}
+                    listed = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
                     self._remove(state, result.removed, listed)
             return [replace(result, removed=[*result.removed, *expired.get(result.vault, ())]) for result in results]
 
@@ -157,22 +158,22 @@ class PruneRun:
 
         Raises:
             PreflightFailed: the point is the only good copy of something, or an interrupted restore needs it.
-            DrkitError: as ``execute`` does.
+            DrkitError: see ``execute``.
         """
         with ExitStack() as stack:
             self._lock(stack, "drkit points drop")
-            states, catalogue = self._inspect(())
+            states, catalog = self._inspect(())
             self._expired_wal((), record=False)  # compacting would also make the loss of a base backup final
-            point = catalogue.find(point_id)
+            point = catalog.find(point_id)
             if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(
                     f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
                 )
-            _require_dispensable(point, catalogue.points, removed_sources.expected_sources(self._config))
+            _require_dispensable(point, catalog.points, removed_sources.expected_sources(self._config))
             self._snapshot(states)
             for state in states:
                 if state.vault.name in point.vaults or point.copies_in(state.vault.name):
-                    self._remove(state, [point.id], {other.id for other in catalogue.points})
+                    self._remove(state, [point.id], {other.id for other in catalog.points})
 
     def _lock(self, stack: ExitStack, command: str) -> None:
         for name, vault in self._vaults.items():
@@ -184,13 +185,13 @@ class PruneRun:
 
     def _inspect(self, accepted: Collection[str]) -> tuple[list[_VaultState], Catalog]:
         listings = self._list_vaults()
-        catalogue = catalog.build_catalog(self._cluster, listings, self._verifier)
-        for problem in catalogue.problems:
+        catalog = build_catalog(self._cluster, listings, self._verifier)
+        for problem in catalog.problems:
             raise type(problem)(
                 problem.message, MISSING_ARCHIVES_HINT if isinstance(problem, VerificationFailed) else problem.hint
             )
         recorded, unreadable = self._with_new_descriptors(
-            catalogue,
+            catalog,
             {listing.vault: read_recorded_archives(self._vaults[listing.vault], self._cluster) for listing in listings},
         )
         rules = self._config.retention
@@ -219,11 +220,11 @@ class PruneRun:
                 checks[listing.vault],
             )
             for listing in listings
-        ], catalogue
+        ], catalog
 
     def _list_vaults(self) -> list[VaultListing]:
         """List every vault. A vault that was never created counts as empty."""
-        result = catalog.list_vaults(self._cluster, self._vaults)
+        result = list_vaults(self._cluster, self._vaults)
         if not result.listings:
             raise next(iter(result.failed.values()))
         listings = [self._without_foreign_rollbacks(listing) for listing in result.listings]
@@ -256,20 +257,20 @@ class PruneRun:
         return replace(listing, comments=comments)
 
     def _with_new_descriptors(
-        self, catalogue: Catalog, recorded: Mapping[str, RecordedArchives]
+        self, catalog: Catalog, recorded: Mapping[str, RecordedArchives]
     ) -> tuple[dict[str, RecordedArchives], list[str]]:
         """Return the local records extended by those in new descriptors, and any errors reading them."""
         reported: defaultdict[str, list[Mapping[str, Sequence[str]]]] = defaultdict(list)
         problems = []
         with self._reporter.task("reading new descriptors"):
-            for point in catalogue.points:
-                name = str(archive_names.ArchiveName(self._cluster, point.id, archive_names.DESCRIPTOR))
+            for point in catalog.points:
+                name = archive_names.descriptor_name(self._cluster, point.id)
                 for vault, archive_id in point.vaults.items():
                     if recorded[vault].archives.get(name) == archive_id:
                         continue
                     try:
                         single_copy = replace(point, vaults={vault: archive_id})
-                        descriptor = catalog.open_descriptor(single_copy, self._vaults, self._verifier)
+                        descriptor = open_descriptor(single_copy, self._vaults, self._verifier)
                         for vault_name, earlier in descriptor.earlier.items():
                             reported[vault_name].append(earlier)
                     except VerificationFailed as error:
@@ -367,10 +368,12 @@ def exclude_retained(orphans: Iterable[str], check: ArchiveCheck) -> list[str]:
 def deletion_order(cluster: str, archives: Iterable[Archive], points: Iterable[str]) -> list[str]:
     """Return the points' archives, descriptors first, so that a half-deleted point is never listed."""
     point_ids = set(points)
-    parsed = [
-        (archive.name, parts) for archive in archives if (parts := archive_names.parse_archive_name(archive.name))
+    selected = [
+        parts
+        for archive in archives
+        if (parts := archive_names.parse_archive_name(archive.name))
+        and parts.cluster == cluster
+        and parts.point in point_ids
     ]
-    selected = [(name, parts) for name, parts in parsed if parts.cluster == cluster and parts.point in point_ids]
-    return [
-        name for name, parts in sorted(selected, key=lambda pair: (pair[1].part != archive_names.DESCRIPTOR, pair[0]))
-    ]
+    selected.sort(key=lambda parts: (parts.part != archive_names.DESCRIPTOR, str(parts)))
+    return [str(parts) for parts in selected]

@@ -18,7 +18,7 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, catalog, removed_sources, shrinkage, signing
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import FILE, encode_descriptor, encode_summary
 from drkit.points.descriptor import Shrinkage, Summary
 from drkit.points.missing_archives import read_recorded_archives, record_sealed_point
 from drkit.points.point import Point
@@ -142,9 +142,8 @@ class _VaultHistory:
                 if name in seen or not self._is_watched(name, kind):
                     continue
                 seen.add(name)
-                if removed_sources.is_removed(name, kind, with_new, configured) and not removed_sources.is_removed(
-                    name, kind, points, configured
-                ):
+                was_removed = removed_sources.is_removed(name, kind, points, configured)
+                if not was_removed and removed_sources.is_removed(name, kind, with_new, configured):
                     yield Shrinkage(source=name, vault=source.vault, last_good=point.id, description="no longer found")
 
     def _is_watched(self, name: str, kind: str) -> bool:
@@ -196,15 +195,15 @@ def sign_descriptor(
         cluster: the cluster's slug.
         part: the last part of the archive name; ``PART`` if another run seals the point.
     """
-    full_text = descriptors.encode_descriptor(descriptor, signer)
-    comment = descriptors.encode_summary(descriptor, full_text, signer)
+    full_text = encode_descriptor(descriptor, signer)
+    comment = encode_summary(descriptor, full_text, signer)
     return Seal(archive_names.ArchiveName(cluster, descriptor.id, part), created, full_text, comment)
 
 
 def store_seal(vault: Vault, seal: Seal) -> Archive:
     """Store a signed descriptor, record it locally and return its archive."""
     with MemoryStream(seal.full_text) as stream:
-        stored = vault.store(str(seal.name), stream, file_name=descriptors.FILE, comment=seal.comment)
+        stored = vault.store(str(seal.name), stream, file_name=FILE, comment=seal.comment)
     prepare_vaults.write_last_sealed(vault, seal.name.cluster, seal.created)
     if seal.name.part == archive_names.DESCRIPTOR:
         catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)

@@ -25,7 +25,7 @@ from drkit.common.errors import (
 )
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import FAILED, OK, PARTIAL
 from drkit.points.descriptor import SourceEntry
 
 if TYPE_CHECKING:
@@ -179,7 +179,7 @@ class VaultWriter:
             name=source.name,
             kind=source.kind,
             vault=self.vault.name,
-            status=descriptors.FAILED,
+            status=FAILED,
             started=started,
             ended=format_timestamp(self._clock.now()),
             error=error.message,
@@ -241,7 +241,7 @@ class VaultWriter:
             name=source.name,
             kind=source.kind,
             vault=self.vault.name,
-            status=descriptors.PARTIAL if error else descriptors.OK,
+            status=PARTIAL if error else OK,
             archive=name,
             archive_id=stored.archive.archive_id,
             file=source.file_name,
@@ -266,7 +266,7 @@ class VaultWriter:
 
 def _describe_unreadable(details: Mapping[str, Any]) -> str:
     """Return the error message of a partial source, or an empty string for a complete one."""
-    unreadable: Mapping[str, str] = details.get("lacking") or {}
+    unreadable: Mapping[str, str] = details.get("unreadable") or {}
     by_reason: dict[str, list[str]] = {}
     for name, reason in sorted(unreadable.items()):
         by_reason.setdefault(reason, []).append(name)

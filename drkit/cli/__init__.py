@@ -1,1 +1,1 @@
-"""The command line, one command per file. Commands import their dependencies lazily to keep ``--help`` fast."""
+"""The command line. Commands import their dependencies lazily to keep ``--help`` fast."""

@@ -1,4 +1,4 @@
-"""``drkit audit``."""
+"""``drkit audit``, which finds weak points, and ``drkit harden``, which keeps their fixes applied."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_points
+from drkit.cli.harden import harden
 
 if TYPE_CHECKING:
     from drkit.audit.evaluate import AuditResult
@@ -29,8 +30,10 @@ FINDINGS_EXIT_CODE = 23
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
+    """Register the commands."""
     app.command("audit", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16, FINDINGS_EXIT_CODE))(audit)
+    meaning = "Exits with 23 if --plan finds patches to apply, and with 3 if a patch cannot be applied. "
+    app.command("harden", epilog=meaning + exit_codes_help(3, 16, FINDINGS_EXIT_CODE))(harden)
 
 
 @handle_errors
@@ -71,6 +74,7 @@ def audit(
     as_json: JsonOption = False,
 ) -> None:
     """Find single points of failure and predict outage windows."""
+    from drkit.audit.audit_report import render_summary, render_text
     from drkit.audit.rules.rule import SEVERITIES
     from drkit.audit.settings.timing_model import parse_overrides
     from drkit.common.errors import UsageError
@@ -86,7 +90,7 @@ def audit(
     if as_json:
         show_json(result.as_json())
     else:
-        _print_report(result)
+        print_lines(render_text(result) if is_verbose() else render_summary(result))
     if fail_on != "never" and result.count_at_least(fail_on):
         raise typer.Exit(FINDINGS_EXIT_CODE)
 
@@ -140,9 +144,3 @@ def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path
             html_file.write_text(mask(render_html(result, load_pages_by_path(runbook_directory()))), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {error.filename}: {error.strerror}", "choose another path") from error
-
-
-def _print_report(result: AuditResult) -> None:
-    from drkit.audit.audit_report import render_summary, render_text
-
-    print_lines(render_text(result) if is_verbose() else render_summary(result))

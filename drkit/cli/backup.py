@@ -61,7 +61,9 @@ def backup(
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster and seal a signed recovery point."""
-    config = _read_config(config_file)
+    from drkit.common.config.loader import find_config, load_config
+
+    config = load_config(find_config(config_file))
     if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
         raise UsageError("expected either --final or --reopen, for everything or for databases")
     if reopen:
@@ -73,14 +75,14 @@ def backup(
     _back_up(what, config, as_json=as_json, final=final)
 
 
-def _back_up(what: BackupScope | None, config: Config, *, as_json: bool, final: bool) -> None:
+def _back_up(scope: BackupScope | None, config: Config, *, as_json: bool, final: bool) -> None:
     with reporter() as progress, _read_only(config, progress) if final else nullcontext():
         outcome = (
             _seal_job_archives(config, progress)
             if config.sealing == "together"
-            else _run_backup(what, config, progress)
+            else _run_backup(scope, config, progress)
         )
-        streams = _back_up_streams(config, progress) if what in {None, BackupScope.DATABASES} else {}
+        streams = _back_up_streams(config, progress) if scope in {None, BackupScope.DATABASES} else {}
         failed = (outcome and outcome.incomplete_in) or any("error" in result for result in streams.values())
         if final and failed:
             raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
@@ -180,12 +182,6 @@ def _connect_in_cluster() -> KubeApi:
     return client.connect(kubeconfig.load_in_cluster_access())
 
 
-def _read_config(config_file: ConfigOption) -> Config:
-    from drkit.common.config.loader import find_config, load_config
-
-    return load_config(find_config(config_file))
-
-
 def _print_outcome(outcome: BackupOutcome, streams: dict[str, dict[str, Any]], *, as_json: bool, sealed: bool) -> None:
     from drkit.cluster.volume_claims import format_volume
 
@@ -226,7 +222,7 @@ def _print_sources(point: Descriptor) -> None:
 
     rows = []
     for source in point.sources:
-        tables = source.details.get("proof", {}).get("tables", {})
+        tables = source.details.get("fingerprint", {}).get("tables", {})
         row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
         sizes = [format_size(source.size), format_size(source.added)] if source.stored else ["", ""]
         detail = row_counts or printable(source.error.partition("\n")[0])

@@ -64,8 +64,8 @@ def check(
         show_json({"ok": all(result.ok for result in results), "checks": [result.as_json() for result in results]})
     else:
         for result in results:
-            print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.what)}")
-            print_lines([indent_lines(mask(result.said), _INDENT)])
+            print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
+            print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
                 print(mask(indent_lines(f"hint: {result.hint}", _INDENT)))
     failed = [result for result in results if not result.ok]

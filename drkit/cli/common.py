@@ -108,7 +108,7 @@ class CommandSetup:
 
 
 def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> CommandSetup:
-    """Load the configuration, vaults and trusted keys without connecting to the vaults.
+    """Load the configuration and the trusted keys, and open the vaults.
 
     Args:
         config_file: None searches the default locations.
@@ -248,7 +248,7 @@ def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
 
 def error_as_json(error: DrkitError) -> dict[str, Any]:
     """Return the part of a command's JSON document that reports an error."""
-    return {"error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "passes": error.transient}}
+    return {"error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "transient": error.transient}}
 
 
 def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
+    """Register ``drkit cronjobs``."""
     commands = typer.Typer(
         help="Generate Kubernetes CronJobs for the scheduled jobs.",
         no_args_is_help=True,
@@ -93,9 +93,8 @@ def _print_tree(tree: KustomizeTree, to: Path | None, warnings: Sequence[str], *
         ]
         files = dict(sorted(tree.files.items())) if to is None else sorted(tree.files)
         directory = None if to is None else str(to)
-        left_out = dict(tree.unsupported)
         show_json(
-            {"to": directory, "files": files, "secrets": secrets, "left_out": left_out, "warnings": list(warnings)}
+            {"to": directory, "files": files, "secrets": secrets, "unsupported": dict(tree.unsupported), "warnings": list(warnings)}
         )
         return
     for path, text in sorted(tree.files.items()):

@@ -71,15 +71,12 @@ def list_scenarios(
     Needs no configuration. Scenarios in chaos/ next to drkit.yaml are added to the built-in ones, and override those
     with the same name.
     """
-    if schema:
-        from drkit.drill.scenario import scenario_files
-
-        print(scenario_files.schema_text(), end="")
-        return
-
     from drkit.drill import history
-    from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios
+    from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios, schema_text
 
+    if schema:
+        print(schema_text(), end="")
+        return
     scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
     last = history.newest_runs()
     if as_json:
@@ -157,11 +154,11 @@ def run(
     path = find_config(config_file)
     scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
     with reporter() as progress:
-        runs = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
+        runner = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
         if plan:
-            _show_plans(*runs.plan(scenarios), as_json=as_json)
+            _show_plans(*runner.plan(scenarios), as_json=as_json)
             return
-        result = runs.run(suite or "run", scenarios * repeat)
+        result = runner.run(suite or "run", scenarios * repeat)
     _show_runs(result, as_json=as_json)
     raise typer.Exit(result.total.exit_code)
 
@@ -185,7 +182,7 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     with reporter() as progress:
         result = SuiteRunner(find_config(config_file), progress, predictor=_predict).undo()
     if as_json:
-        show_json({"undone": result.done, "failed": result.failed})
+        show_json({"reverted": result.done, "failed": result.failed})
     else:
         for line in result.done:
             print(printable(line))
@@ -221,28 +218,11 @@ def report(
     from drkit.drill import history
     from drkit.drill.judge import record_file
     from drkit.drill.report import report_files
-    from drkit.drill.report import trend as trends
 
     if record is not None and trend:
         raise UsageError("expected either RECORD or --trend SCENARIO")
     if trend:
-        verdicts, unreadable = report_files.read_verdicts(history.drills_dir())
-        past_runs = trends.build_trend(trend, verdicts)
-        if not past_runs.runs:
-            available = ", ".join(sorted({past.scenario for past in verdicts})) or "none"
-            raise UsageError(
-                f"no run of {trend} has a verdict on this machine", f"scenarios with verdicts: {available}"
-            )
-        page = report_files.write_trend(history.drills_dir(), past_runs)
-        if as_json:
-            show_json({**past_runs.as_json(), "page": str(page), "unreadable": unreadable})
-            return
-        for line in [
-            *trends.render_trend(past_runs),
-            *(f"skipped: {problem}" for problem in unreadable),
-            f"page: {page}",
-        ]:
-            print(line)
+        _report_trend(trend, as_json=as_json)
         return
     path = record or history.newest_record()
     if path is None:
@@ -261,6 +241,25 @@ def report(
     raise typer.Exit(verdict.exit_code)
 
 
+def _report_trend(scenario: str, *, as_json: bool) -> None:
+    from drkit.common.errors import UsageError
+    from drkit.drill import history
+    from drkit.drill.report import report_files
+    from drkit.drill.report.trend import build_trend, render_trend
+
+    verdicts, unreadable = report_files.read_verdicts(history.drills_dir())
+    trend = build_trend(scenario, verdicts)
+    if not trend.runs:
+        available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
+        raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
+    page = report_files.write_trend(history.drills_dir(), trend)
+    if as_json:
+        show_json({**trend.as_json(), "page": str(page), "unreadable": unreadable})
+        return
+    for line in [*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable), f"page: {page}"]:
+        print(line)
+
+
 def _print_verdict(verdict: Verdict, page: Path) -> None:
     from drkit.drill.report import verdict_text
 
@@ -270,13 +269,13 @@ def _print_verdict(verdict: Verdict, page: Path) -> None:
 
 def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario], *, as_json: bool) -> None:
     if as_json:
-        show_json({"plans": [plan.as_json() for plan in plans], "unrun": [asdict(entry) for entry in skipped]})
+        show_json({"plans": [plan.as_json() for plan in plans], "not_run": [asdict(entry) for entry in skipped]})
         return
     for plan in plans:
         for line in plan.text():
             print(printable(line))
     for entry in skipped:
-        print(printable(f"{entry.scenario}: cannot be run: {entry.why}"))
+        print(printable(f"{entry.scenario}: cannot be run: {entry.reason}"))
 
 
 def _show_runs(result: SuiteRun, *, as_json: bool) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, show_json
+from drkit.cli.common import ConfigOption, JsonOption, handle_errors, show_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -17,12 +17,6 @@ if TYPE_CHECKING:
 
 
 FINDINGS_EXIT_CODE = 23
-
-
-def add_to(app: typer.Typer) -> None:
-    """Register the command."""
-    meaning = "Exits with 23 if --plan finds patches to apply, and with 3 if a patch cannot be applied. "
-    app.command("harden", epilog=meaning + exit_codes_help(3, 16, FINDINGS_EXIT_CODE))(harden)
 
 
 @handle_errors

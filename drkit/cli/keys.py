@@ -16,20 +16,16 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_vaults
-from drkit.common.text_format import printable as sanitize
+from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from drkit.backup.escrow.export_bundle import EscrowComparison
 
 
-BundleOption = Annotated[
-    Path | None,
-    typer.Option("--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."),
-]
-IdentityOption = Annotated[
-    Path | None,
-    typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key."),
-]
+_BUNDLE_OPTION = typer.Option(
+    "--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."
+)
+_IDENTITY_OPTION = typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key.")
 
 
 def add_to(app: typer.Typer) -> None:
@@ -57,7 +53,7 @@ def export(
     to: Annotated[
         Path | None, typer.Option("--to", metavar="FILE", help="Default: CLUSTER.escrow.age, in this directory.")
     ] = None,
-    printable: Annotated[
+    paper_copy: Annotated[
         Path | None,
         typer.Option("--printable", metavar="FILE.html", help="Write a paper copy. Add --to to write the bundle too."),
     ] = None,
@@ -73,18 +69,18 @@ def export(
     from drkit.common.config.loader import find_config, load_config
 
     file = find_config(config_file)
-    if to is None and printable is None:
+    if to is None and paper_copy is None:
         to = export_bundle.default_bundle_path(load_config(file))
-    result = export_bundle.export_escrow(file, to, printable, SystemClock().now())
+    result = export_bundle.export_escrow(file, to, paper_copy, SystemClock().now())
     if as_json:
         show_json(result.as_json())
     else:
         for path in (result.bundle, result.printable):
             if path is not None:
-                print(f"written: {sanitize(str(path))}")
+                print(f"written: {printable(str(path))}")
         print(f"{len(result.items)} items for {len(result.recipients)} recipients; SHA-256 {result.sha256}")
         for missing in result.missing:
-            print(f"NOT INCLUDED: {sanitize(missing.name)}: {sanitize(missing.why)}")
+            print(f"NOT INCLUDED: {printable(missing.name)}: {printable(missing.reason)}")
         print("move the bundle off this machine, and keep the identity in a different place")
         print("test that the bundle opens the vaults: drkit keys check --identity FILE")
     if result.missing:
@@ -93,8 +89,8 @@ def export(
 
 @handle_errors
 def check(
-    bundle: BundleOption = None,
-    identity: IdentityOption = None,
+    bundle: Annotated[Path | None, _BUNDLE_OPTION] = None,
+    identity: Annotated[Path | None, _IDENTITY_OPTION] = None,
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -103,14 +99,13 @@ def check(
     Without --identity, only check that the last export is up to date.
     """
     from drkit.backup.escrow import export_bundle
-    from drkit.backup.escrow.export_bundle import compare_escrow
     from drkit.backup.escrow.open_bundle import decrypt_bundle, verify_bundle
     from drkit.common.config.loader import find_config, load_config, read_config_text
     from drkit.common.errors import UsageError
 
     if identity is None:
         file = find_config(config_file)
-        _report_escrow_status(compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json)
+        _report_escrow_status(export_bundle.compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json)
         return
     if bundle is None:
         last = export_bundle.read_export_record(load_config(find_config(config_file)).cluster.name)
@@ -121,12 +116,12 @@ def check(
     results = verify_bundle(contents)
     if as_json:
         show_json(
-            {"ok": True, "made": contents.manifest.get("made"), "vaults": [result.as_json() for result in results]}
+            {"ok": True, "created": contents.manifest.get("created"), "vaults": [result.as_json() for result in results]}
         )
         return
-    print(f"decrypted the bundle created at {sanitize(str(contents.manifest.get('made')))}")
+    print(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
     for result in results:
-        print(f"vault {sanitize(result.vault)}: {sanitize(result.said)}{f' ({result.point})' if result.point else ''}")
+        print(f"vault {printable(result.vault)}: {printable(result.message)}{f' ({result.point})' if result.point else ''}")
 
 
 def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_json: bool) -> None:
@@ -141,29 +136,23 @@ def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_j
         and hashlib.sha256(read_encrypted_bundle(bundle)).hexdigest() != status.last.sha256
     ):
         raise VerificationFailed(
-            f"{bundle} is not the last export, which was created at {status.last.made}",
+            f"{bundle} is not the last export, which was created at {status.last.created}",
             "to verify its contents, add --identity FILE",
         )
     if not status.ok:
         raise VerificationFailed(status.message, status.hint)
     if as_json:
         assert status.last is not None  # noqa: S101 - implied by ok
-        show_json({"ok": True, "made": status.last.made, "file": status.last.file, "sha256": status.last.sha256})
+        show_json({"ok": True, "created": status.last.created, "file": status.last.file, "sha256": status.last.sha256})
         return
-    print(f"escrow: {sanitize(status.message)}")
+    print(f"escrow: {printable(status.message)}")
     print("decryption was not tested; run: drkit keys check --identity FILE")
 
 
 @handle_errors
 def open_(
-    bundle: Annotated[
-        Path,
-        typer.Option("--bundle", metavar="FILE", help="An exported bundle, or a text file typed from its paper copy."),
-    ],
-    identity: Annotated[
-        Path,
-        typer.Option("--identity", metavar="FILE", help="A recipient's age identity or SSH private key."),
-    ],
+    bundle: Annotated[Path, _BUNDLE_OPTION],
+    identity: Annotated[Path, _IDENTITY_OPTION],
     into: Annotated[
         Path,
         typer.Option(
@@ -187,15 +176,15 @@ def open_(
             {
                 "directory": str(into),
                 "files": sorted(contents.files),
-                "made": contents.manifest.get("made"),
+                "created": contents.manifest.get("created"),
                 "runs": commands,
             }
         )
         return
     for command in commands:
-        print(f"check that you trust this command, which the bundle's drkit.yaml runs: {sanitize(command)}")
-    print(f"written, unencrypted: {sanitize(str(into))}")
-    print(f"next: read {sanitize(str(into / README))}, then run in that directory: drkit points")
+        print(f"check that you trust this command, which the bundle's drkit.yaml runs: {printable(command)}")
+    print(f"written, unencrypted: {printable(str(into))}")
+    print(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
 
 
 def rotate() -> None:
@@ -255,7 +244,7 @@ def delegate(
     if as_json:
         show_json({"written": str(to), "issuer": signer.public})
         return
-    print(f"written: {sanitize(str(to))}; valid wherever {signer.public} is trusted")
+    print(f"written: {printable(str(to))}; valid wherever {signer.public} is trusted")
 
 
 @handle_errors

@@ -23,7 +23,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("status", epilog=exit_codes_help(16))(status)
     group.command("down", epilog=exit_codes_help(16))(down)
     group.command("balancer", epilog=exit_codes_help(16))(balancer)
-    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16))(rehearse)
+    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16))(run_rehearsal)
     app.add_typer(group, name="lab")
 
 
@@ -168,7 +168,7 @@ class RehearsalMode(StrEnum):
 
 
 @handle_errors
-def rehearse(
+def run_rehearsal(
     drill: Annotated[
         RehearsalDrill | None,
         typer.Argument(help="Archive the WAL under load. Exit with 21 if more than the last minute is lost."),
@@ -190,12 +190,15 @@ def rehearse(
 
     client = docker_engine.connect()
 
-    from drkit.lab.rehearse import rehearse as run_rehearsal
+    from drkit.lab.rehearse import rehearse
 
     with reporter() as progress:
-        document = run_rehearsal(client, spec, mode.value, progress, keep=keep, under_load=drill is not None)
-    (show_json if as_json else _print_rehearsal)(document)
-    if drill and not document["writes"]["kept"]:
+        document = rehearse(client, spec, mode.value, progress, keep=keep, under_load=drill is not None)
+    if as_json:
+        show_json(document)
+    else:
+        _print_rehearsal(document)
+    if drill and not document["writes"]["rpo_met"]:
         raise typer.Exit(21)
 
 
@@ -204,7 +207,7 @@ def _print_rehearsal(document: dict[str, Any]) -> None:
         f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match"
     )
     for host, site in document["sites"].items():
-        print(f"http://{host}/health answers {site['health']}, {site['there']} of {site['documents']} documents")
+        print(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
     if writes := document.get("writes"):
         print("writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items()))
     print(f"report         {document['report']}")

@@ -15,12 +15,9 @@ from drkit.cli import (
     check,
     cronjobs,
     drill,
-    harden,
     init,
     keys,
     lab,
-    metrics,
-    notify,
     points,
     prune,
     restore,
@@ -58,11 +55,8 @@ restore.add_to(app)
 prune.add_to(app)
 vault.add_to(app)
 status.add_to(app)
-metrics.add_to(app)
-notify.add_to(app)
 drill.add_to(app)
 audit.add_to(app)
-harden.add_to(app)
 runbook.add_to(app)
 keys.add_to(app)
 schedule.add_to(app)

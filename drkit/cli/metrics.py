@@ -10,7 +10,6 @@ import typer
 from drkit.cli.common import (
     ConfigOption,
     JsonOption,
-    exit_codes_help,
     handle_errors,
     read_cluster_status,
     reporter,
@@ -24,11 +23,6 @@ if TYPE_CHECKING:
 
 _LOCK_SECONDS = 30.0
 """Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""
-
-
-def add_to(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command("metrics", epilog=exit_codes_help(12))(metrics)
 
 
 @handle_errors
@@ -66,17 +60,17 @@ def metrics(
     if serve is not None:
         _serve(setup, address, serve, every)
         return
-    status, _ = read_cluster_status(setup)
+    assessment, _ = read_cluster_status(setup)
     if textfile is None and not push and not as_json:
-        print(mask(metric_export.render_metrics(status)), end="")
+        print(mask(metric_export.render_metrics(assessment)), end="")
     try:
         if textfile is not None:
-            metric_export.write_textfile(status, textfile)
+            metric_export.write_textfile(assessment, textfile)
     finally:  # push even if the file cannot be written
         if push:
-            metric_export.push_metrics(status, push, setup.config.metrics.part)
+            metric_export.push_metrics(assessment, push, setup.config.metrics.part)
     if as_json:
-        show_json({"metrics": metric_export.metrics_as_json(status)})
+        show_json({"metrics": metric_export.metrics_as_json(assessment)})
 
 
 def _serve(setup: CommandSetup, address: str, port: int, interval: float) -> None:
@@ -85,12 +79,12 @@ def _serve(setup: CommandSetup, address: str, port: int, interval: float) -> Non
     from drkit.common.errors import DrkitError
     from drkit.monitor import metric_export
 
-    status, _ = read_cluster_status(setup)
-    with reporter() as progress, metric_export.serve_metrics(lambda: status, address, port) as bound_port:
+    assessment, _ = read_cluster_status(setup)
+    with reporter() as progress, metric_export.serve_metrics(lambda: assessment, address, port) as bound_port:
         progress.note(f"serving metrics on {address} port {bound_port}")
         while True:
             process.pause(interval)
             try:
-                status, _ = read_cluster_status(setup)
+                assessment, _ = read_cluster_status(setup)
             except DrkitError as error:
                 progress.warn(error.message)

@@ -9,18 +9,12 @@ import typer
 from drkit.cli.common import (
     ConfigOption,
     JsonOption,
-    exit_codes_help,
     handle_errors,
     read_cluster_status,
     reporter,
     set_up,
     show_json,
 )
-
-
-def add_to(app: typer.Typer) -> None:
-    """Register the command."""
-    app.command("notify", epilog=exit_codes_help(12))(notify)
 
 
 @handle_errors
@@ -45,7 +39,7 @@ def notify(
         message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(setup)[0])
     if as_json:
         show_json(
-            {"told": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
+            {"sent": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
         )
         return
     print("nothing new to report" if message is None else mask(f"{message.title}\n{message.body}"))

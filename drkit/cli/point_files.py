@@ -33,7 +33,7 @@ def files(
 
     paths, setup = parse_paths([path]), set_up(config_file)
     point_id, copies = _find_volume(setup, point, source)
-    found = copies.with_fallback(
+    files_by_name = copies.with_fallback(
         lambda: read_files(setup.vaults[copies[source].vault], copies[source], paths), reporter().warn
     )
     entries = [
@@ -43,7 +43,7 @@ def files(
             "modified": format_timestamp(datetime.fromtimestamp(min(max(file.modified, 0), _END_OF_YEAR_9999), UTC)),
             "path": printable_name(name),
         }
-        for name, file in found.items()
+        for name, file in files_by_name.items()
         if name != "." and is_within(name, paths)
     ]
     if as_json:
@@ -60,10 +60,10 @@ def _find_volume(setup: CommandSetup, point: str, source: str) -> tuple[str, Sou
     from drkit.restore.request import RestoreRequest
 
     catalog = setup.read_catalog()
-    chosen = select_sources(RestoreRequest(point=point), catalog, (source,)).chosen
-    names = [item.source.name for item in chosen if item.source.kind == "volumes"]
+    selected = select_sources(RestoreRequest(point=point), catalog, (source,)).chosen
+    names = [item.source.name for item in selected if item.source.kind == "volumes"]
     if names != [source]:
         raise UsageError(f"{source}: expected one volume, such as {next(iter(names), 'volumes/NAMESPACE/CLAIM')}")
-    require_configured_vaults(chosen, setup.vaults)
+    require_configured_vaults(selected, setup.vaults)
     planner = RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
-    return chosen[0].point.id, planner.load_details(chosen)
+    return selected[0].point.id, planner.load_details(selected)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -72,7 +72,7 @@ def _list(config_file: Path | None, *, as_json: bool) -> None:
     setup = set_up(config_file)
     catalog = setup.read_catalog()
     for problem in catalog.problems:
-        reporter().warn(f"{problem.message}" + (f" ({problem.hint})" if problem.hint else ""))
+        reporter().warn(problem.message + (f" ({problem.hint})" if problem.hint else ""))
     continuous = setup.continuous_status()
     if as_json:
         problems = [problem.message for problem in catalog.problems]
@@ -94,8 +94,6 @@ def _list(config_file: Path | None, *, as_json: bool) -> None:
 
 def point_as_json(point: Point) -> dict[str, Any]:
     """Return a point's entry in the output of ``points --json``."""
-    from dataclasses import asdict
-
     verified = point.verified
     return {
         "id": point.id,
@@ -191,7 +189,7 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
         version = source.details.get("versions", {}).get("postgresql")
         if version:
             print(f"  PostgreSQL {version}")
-        for name, fingerprint in source.details.get("proof", {}).get("tables", {}).items():
+        for name, fingerprint in source.details.get("fingerprint", {}).get("tables", {}).items():
             print(f"  {fingerprint['rows']:>12}  {printable(name)}")
 
 
@@ -238,7 +236,7 @@ def diff(
         print("no difference")
         return
     rows = [
-        [printable(change.source), printable(change.what), change.change, printable(_format_values(change))]
+        [printable(change.source), printable(change.item), change.change, printable(_format_values(change))]
         for change in changes
     ]
     print_table(["SOURCE", "ITEM", "CHANGE", ""], rows)

@@ -1,4 +1,4 @@
-"""``drkit prune``."""
+"""Vault maintenance: ``drkit prune`` and ``drkit vault``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from drkit.cli.completion import complete_points
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
+    """Register ``drkit prune``."""
     app.command("prune", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(prune)
 
 
@@ -56,7 +56,7 @@ def prune(
     if as_json:
         show_json(
             {
-                "carried_out": not plan,
+                "plan": plan,
                 "vaults": {result.vault: {"kept": result.kept, "removed": result.removed} for result in results},
             }
         )

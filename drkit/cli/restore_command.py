@@ -1,4 +1,4 @@
-"""The actions of ``drkit restore``: plan, execute, extract, destroy and reap."""
+"""The actions of ``drkit restore``: plan, execute, extract, destroy, reap, and the restore of a single table."""
 
 from __future__ import annotations
 
@@ -65,21 +65,21 @@ class RestoreCommand:
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
-        with self.open_backups(request) as planning:
-            self._extract(request, planning, into)
+        with self.open_backups(request) as planner:
+            self._extract(request, planner, into)
 
     @contextmanager
     def open_backups(self, request: RestoreRequest) -> Iterator[RestorePlanner]:
         """Yield a planner that knows the dumps, and the databases that were recovered from their WAL."""
-        planning = self.create_planner(request)
-        with self._recovered(request, planning):
-            planning.vaults = self._vaults
-            yield planning
+        planner = self.create_planner(request)
+        with self._recovered(request, planner):
+            planner.vaults = self._vaults
+            yield planner
 
-    def _extract(self, request: RestoreRequest, planning: RestorePlanner, into: Path) -> None:
-        selected = select_sources(request, planning.catalog, request.only, expected_sources_if_any(self._setup.config))
+    def _extract(self, request: RestoreRequest, planner: RestorePlanner, into: Path) -> None:
+        selected = select_sources(request, planner.catalog, request.only, expected_sources_if_any(self._setup.config))
         require_configured_vaults(selected.chosen, self._setup.vaults)
-        sources = planning.usable_copies(selected.chosen)
+        sources = planner.usable_copies(selected.chosen)
         warnings: list[str] = []
         with reporter() as progress:
 
@@ -87,7 +87,7 @@ class RestoreCommand:
                 warnings.append(warning)
                 progress.warn(warning)
 
-            for warning in (*selected.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected.chosen)):
+            for warning in (*selected.warnings, *planner.fallbacks, *_other_vault_warnings(request, selected.chosen)):
                 warn(warning)
             paths = extract_sources(into, sources, self._vaults, progress, warn, volume_paths=request.paths)
         if self._as_json:
@@ -113,9 +113,9 @@ class RestoreCommand:
             resources = teardown.destroy_restore(self._setup.config, run, self._to, progress)
         if self._as_json:
             entries = [
-                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+                {"kind": resource.kind, "name": resource.name, "outcome": resource.outcome} for resource in resources
             ]
-            show_json({"restore": run.restore, "things": entries})
+            show_json({"restore": run.restore, "resources": entries})
             return
         for resource in resources:
             print(f"{resource.kind} {resource.name}: {resource.outcome}")
@@ -124,27 +124,27 @@ class RestoreCommand:
     def show_plan(self, request: RestoreRequest, *, resume: bool) -> None:
         """Print the steps, their estimated duration and any missing target settings (``--plan``)."""
         self._check_options(request)
-        planning = self.create_planner(request)
+        planner = self.create_planner(request)
         if resume:
             plan = self._interrupted_run(request)[1]
         else:
-            plan, selected = self._create_plan(request, planning)
-            notes = self._point_in_time(request, reporter()).describe(planning.catalog)
-            plan = replace(plan, warnings=(*_advance_warnings(plan, planning, selected), *notes))
+            plan, selected = self._create_plan(request, planner)
+            notes = self._point_in_time(request, reporter()).describe(planner.catalog)
+            plan = replace(plan, warnings=(*_advance_warnings(plan, planner, selected), *notes))
         forecast = restore_report.estimate_plan(plan.steps, restore_report.load_recent_samples(), CONCURRENCY_GROUPS)
-        missing = self._missing_settings(plan, planning)
+        missing = self._missing_settings(plan, planner)
         if self._as_json:
-            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "lacks": missing}})
+            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "missing_settings": missing}})
             return
         print_lines(report_output.format_plan(plan, forecast, brief=not is_verbose()))
         if missing:
             print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
 
-    def _missing_settings(self, plan: RestorePlan, planning: RestorePlanner) -> str:
+    def _missing_settings(self, plan: RestorePlan, planner: RestorePlanner) -> str:
         """Describe the target settings that are missing to create servers, or return an empty string."""
         if not planned_nodes(plan):
             return ""
-        topology = planning.load_topology(planning.load_details(planning.resolve_sources(plan)))
+        topology = planner.load_topology(planner.load_details(planner.resolve_sources(plan)))
         try:
             with TargetMachines(plan, self._setup.config) as machines:
                 resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
@@ -156,39 +156,39 @@ class RestoreCommand:
         """Start a restore, or resume an interrupted one."""
         self._check_options(request)
         run, interrupted = self._interrupted_run(request) if resume else (None, None)
-        planning = self.create_planner(request)
+        planner = self.create_planner(request)
         if self._setup.config.continuous and not resume:
             # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
             with suppress(NoSuchPoint):
-                self._confirmed_plan(request, planning, None)
+                self._confirmed_plan(request, planner, None)
         physical = not (request.only or request.expires or self._target().databases_only)
-        with self._recovered(request, planning, resume=resume, physical=physical):
-            self._run(*self._confirmed_plan(request, planning, interrupted), planning, run)
+        with self._recovered(request, planner, resume=resume, physical=physical):
+            self._run(*self._confirmed_plan(request, planner, interrupted), planner, run)
 
     def _point_in_time(self, request: RestoreRequest, progress: Reporter) -> PointInTimeRecovery:
         return PointInTimeRecovery(WalArchive(self._setup.config, self._setup.vaults, progress), request)
 
     @contextmanager
     def _recovered(
-        self, request: RestoreRequest, planning: RestorePlanner, *, resume: bool = False, physical: bool = False
+        self, request: RestoreRequest, planner: RestorePlanner, *, resume: bool = False, physical: bool = False
     ) -> Iterator[None]:
         """Add the databases that were recovered from their WAL to the planner's catalog."""
         progress = reporter()
         with closing(self._point_in_time(request, progress)) as recovery:
             with progress:
-                points = recovery.earlier_points() if resume else recovery.recover(planning.catalog, physical=physical)
-            planning.catalog = replace(planning.catalog, points=(*points, *planning.catalog.points))
-            planning.fallbacks += recovery.warnings
-            planning.now = SystemClock().now()
+                points = recovery.earlier_points() if resume else recovery.recover(planner.catalog, physical=physical)
+            planner.catalog = replace(planner.catalog, points=(*points, *planner.catalog.points))
+            planner.fallbacks += recovery.warnings
+            planner.now = SystemClock().now()
             yield
 
     def _confirmed_plan(
-        self, request: RestoreRequest, planning: RestorePlanner, interrupted: RestorePlan | None
+        self, request: RestoreRequest, planner: RestorePlanner, interrupted: RestorePlan | None
     ) -> tuple[RestorePlan, list[SelectedSource]]:
         if interrupted is not None:
-            plan, selected = interrupted, planning.resolve_sources(interrupted)
+            plan, selected = interrupted, planner.resolve_sources(interrupted)
         else:
-            plan, selected = self._create_plan(request, planning)
+            plan, selected = self._create_plan(request, planner)
             self._require_no_unfinished_restore(plan)
             if not request.accept_data_loss:
                 _require_volume_backups(plan)
@@ -199,14 +199,14 @@ class RestoreCommand:
         return plan, selected
 
     def _run(
-        self, plan: RestorePlan, selected: list[SelectedSource], planning: RestorePlanner, run: Journal | None
+        self, plan: RestorePlan, selected: list[SelectedSource], planner: RestorePlanner, run: Journal | None
     ) -> None:
         with reporter() as progress:
-            for warning in _advance_warnings(plan, planning, selected):
+            for warning in _advance_warnings(plan, planner, selected):
                 progress.warn(warning)
-            copies = planning.load_details(selected)
+            copies = planner.load_details(selected)
             work = VaultFallback(
-                self._create_restore(plan, copies, progress), copies, planning.all_copies(selected), progress
+                self._create_restore(plan, copies, progress), copies, planner.all_copies(selected), progress
             )
             report = execute_plan(plan, work, run, SystemClock(), progress, save_report)
         self._print_report(report)
@@ -246,12 +246,12 @@ class RestoreCommand:
         return RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
 
     def _create_plan(
-        self, request: RestoreRequest, planning: RestorePlanner
+        self, request: RestoreRequest, planner: RestorePlanner
     ) -> tuple[RestorePlan, list[SelectedSource]]:
-        plan_for = planning.plan_cluster if planning.needs_cluster(request, self._to) else planning.plan_databases
+        plan_for = planner.plan_cluster if planner.needs_cluster(request, self._to) else planner.plan_databases
         plan, selected = plan_for(request, self._to)
-        planning.load_details(selected)  # opens the descriptors, so that the plan reports a damaged one
-        warnings = (*plan.warnings, *planning.fallbacks, *_other_vault_warnings(request, selected))
+        planner.load_details(selected)  # opens the descriptors, so that the plan reports a damaged one
+        warnings = (*plan.warnings, *planner.fallbacks, *_other_vault_warnings(request, selected))
         return replace(plan, warnings=warnings), selected
 
     def _previous_runs(self) -> list[tuple[Journal, RestoreHistory]]:
@@ -316,9 +316,9 @@ def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSo
     return [f"not backed up to vault {request.from_vault}, so read from other vaults: {', '.join(others)}"]
 
 
-def _advance_warnings(plan: RestorePlan, planning: RestorePlanner, selected: list[SelectedSource]) -> tuple[str, ...]:
+def _advance_warnings(plan: RestorePlan, planner: RestorePlanner, selected: list[SelectedSource]) -> tuple[str, ...]:
     """Return the plan's warnings, and the risks that matter only before the restore and stay out of its report."""
-    return (*plan.warnings, *owner_code_warnings(plan, planning.load_details(selected).values()))
+    return (*plan.warnings, *owner_code_warnings(plan, planner.load_details(selected).values()))
 
 
 def _require_volume_backups(plan: RestorePlan) -> None:
@@ -352,12 +352,12 @@ def _print_reap_result(result: ReapResult, *, as_json: bool) -> None:
     if as_json:
         removed = {
             target: [
-                {"kind": resource.kind, "name": resource.name, "became": resource.outcome} for resource in resources
+                {"kind": resource.kind, "name": resource.name, "outcome": resource.outcome} for resource in resources
             ]
             for target, resources in result.removed.items()
         }
         errors = {target: error.message for target, error in result.failed.items()}
-        show_json({"reaped": removed, "failed": errors, "not_looked_at": sorted(result.skipped)})
+        show_json({"reaped": removed, "failed": errors, "skipped": sorted(result.skipped)})
         return
     for target, resources in result.removed.items():
         for resource in resources:

@@ -39,18 +39,19 @@ def reject_conflicts(
     restores = request != RestoreRequest() or into or plan or resume
     changes_plan = request.shapes_plan or into
     for_cluster = request.has_cluster_options or request.accept_data_loss
+    valid_volumes = request.volumes in {"", FROM_BACKUP, KEEP_EXISTING}
+    one_volume = re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only))
     conflicts = {
         "--reap can only be combined with --to": reap and (restores or destroy),
         "expected either --to TARGET or --into DIR": not reap and bool(to) == bool(into),
         "--point and --at cannot be combined": request.point != LATEST and request.at,
         "--resume continues the interrupted plan; omit the options that would change it": resume and changes_plan,
         "--into only extracts archives; omit the cluster options": into and for_cluster,
+        "--into and --plan cannot be combined": into and plan,
         "--destroy can only be combined with --to and --confirm": destroy and restores,
-        f"--volumes {request.volumes}: expected backup or existing": request.volumes
-        not in {"", FROM_BACKUP, KEEP_EXISTING},
+        f"--volumes {request.volumes}: expected backup or existing": not valid_volumes,
         "--rehearsal never uses the live cluster's volumes; omit --volumes": bool(request.expires and request.volumes),
-        "--path needs exactly one volume: --only volumes/NAMESPACE/CLAIM": bool(request.paths)
-        and not re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only)),
+        "--path needs exactly one volume: --only volumes/NAMESPACE/CLAIM": request.paths and not one_volume,
         "--old-is-dead and --switch-off cannot be combined": request.old_is_dead and request.switch_off,
         f"--mode {request.mode}: expected etcd or manifests": request.mode not in {"", "etcd", "manifests"},
     }
@@ -83,11 +84,12 @@ def parse_expiry(text: str) -> str:
 def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     """Parse ``--namespace OLD=NEW`` options into pairs of RFC 1123 labels."""
     label = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-    matches = [re.fullmatch(rf"({label})=({label})", option) for option in options]
-    for option, match in zip(options, matches, strict=True):
+    pairs = []
+    for option in options:
+        match = re.fullmatch(rf"({label})=({label})", option)
         if match is None or match[1] == match[2]:
             raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
-    pairs = [(match[1], match[2]) for match in matches if match is not None]
+        pairs.append((match[1], match[2]))
     for names in zip(*pairs, strict=True):
         if len(set(names)) < len(names):
             raise UsageError("--namespace: each old and each new name may appear only once")

@@ -49,10 +49,10 @@ def run_table_restore(
 ) -> None:
     """Restore the table into the database of target ``to`` or, without one, into the database that was backed up."""
     selected = select_sources(request, planner.catalog, request.only, None)
-    chosen = [choice for choice in selected.chosen if choice.source.kind == "database"]
-    if len(chosen) != 1:
-        raise UsageError(f"--only {request.only[0]} selects {len(chosen)} databases", "name one: --only database/NAME")
-    config, copies, name = planner.config, planner.load_details(chosen), chosen[0].source.name
+    databases = [choice for choice in selected.chosen if choice.source.kind == "database"]
+    if len(databases) != 1:
+        raise UsageError(f"--only {request.only[0]} selects {len(databases)} databases", "name one: --only database/NAME")
+    config, copies, name = planner.config, planner.load_details(databases), databases[0].source.name
     with reporter() as progress, progress.task(f"restoring {table.table}") as task:
         for warning in (*selected.warnings, *planner.fallbacks):
             progress.warn(warning)
@@ -63,7 +63,7 @@ def run_table_restore(
             return restore_table(TargetDatabase(destination, copies[name]), origin, table)
 
         created, rows = copies.with_fallback(restore, progress.warn)
-    point = chosen[0].point.id
+    point = databases[0].point.id
     if as_json:
         show_json(
             {"point": point, "source": name, "database": destination.display_name, "table": created, "rows": rows}
@@ -73,7 +73,8 @@ def run_table_restore(
 
 
 def _find_destination(config: Config, source: SourceEntry, to: str) -> RestoreDestination:
-    if not to and source.name.count("/") > 2 and (api := connect_cluster(config.cluster)):  # noqa: PLR2004 - see below
+    is_cnpg = source.name.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+    if not to and is_cnpg and (api := connect_cluster(config.cluster)):
         _, namespace, cluster, database = source.name.split("/", 3)
         return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION)
     entries = get_target(config, to).databases if to else config.databases

@@ -37,6 +37,7 @@ def runbook(
     says which names are examples.
     """
     from drkit.audit.runbook_pages import find_page, load_pages, runbook_directory
+    from drkit.cli.runbook_page import collect_user_names, fill_page
 
     runbooks = load_pages(runbook_directory())
     if not situation:
@@ -47,8 +48,6 @@ def runbook(
         return
     page = find_page(runbooks, situation)
     config, points, notes = _load_context(config_file)
-    from drkit.cli.runbook_page import collect_user_names, fill_page
-
     filled = fill_page(page, collect_user_names(config, points), notes)
     if html_file is not None:
         _write_html(filled, html_file)

@@ -106,8 +106,7 @@ def collect_user_names(config: Config | None, points: Sequence[Point]) -> dict[s
 
 
 def _target_names(config: Config) -> dict[str, str | None]:
-    live_servers = {_name_and_address(server)[0] for server in config.cluster.servers}
-    live_servers |= {_name_and_address(server)[1] for server in config.cluster.servers}
+    live_servers = {part for server in config.cluster.servers for part in _name_and_address(server)}
     live = [name for name, target in config.clusters.items() if _is_live_cluster(target, live_servers)]
     others = {name: target for name, target in config.clusters.items() if name not in live}
     new = _pick_target(others, (_HETZNER, "lab"), "new-cluster") or _pick_target(others, (_SSH,), "")
@@ -124,8 +123,8 @@ def _target_names(config: Config) -> dict[str, str | None]:
 
 
 def _is_live_cluster(target: Target, live_servers: set[str]) -> bool:
-    names = [part for server in target.servers for part in _name_and_address(server)[-1:] if part]
-    return target.provider == _SSH and bool(names) and set(names) <= live_servers
+    addresses = {_name_and_address(server)[1] for server in target.servers} - {""}
+    return target.provider == _SSH and bool(addresses) and addresses <= live_servers
 
 
 def _pick_target(targets: Mapping[str, Target], providers: Iterable[str], preferred: str) -> str | None:

@@ -1,4 +1,4 @@
-"""``drkit schedule``: run, once, show, unit."""
+"""Unattended jobs: ``drkit schedule`` runs them on a host, and ``drkit cronjobs`` renders them for Kubernetes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backu
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
+    """Register ``drkit schedule``."""
     group = typer.Typer(rich_markup_mode=None, epilog=exit_codes_help(11), no_args_is_help=True)
     group.callback()(schedule)
     group.command("run", epilog=exit_codes_help(11))(run)
@@ -169,7 +169,7 @@ def run(
     current = _load_schedule(config_file)
     try:
         while True:
-            log, daemon = current.shared.log, Daemon(current.jobs, current.shared)
+            log, daemon = current.context.log, Daemon(current.jobs, current.context)
             for name in current.unscheduled_vaults:
                 log.emit(LogLevel.WARNING, _UNSCHEDULED_WARNING.format(name))
             archiving = keep_archiving(current.wal_config, log) if current.wal_config else nullcontext()
@@ -181,7 +181,7 @@ def run(
             log.emit(LogLevel.INFO, "the configuration has changed: reloading")
     except KeyboardInterrupt:
         process.clear_interrupt()
-        current.shared.log.emit(LogLevel.INFO, "stopped")
+        current.context.log.emit(LogLevel.INFO, "stopped")
 
 
 @handle_errors
@@ -221,7 +221,7 @@ class _LoadedSchedule:
 
     text: str
     jobs: tuple[ScheduledJob, ...]
-    shared: SchedulerContext
+    context: SchedulerContext
     unscheduled_vaults: tuple[str, ...]
     wal_config: Path | None = None
     """The configuration file, if it has databases with ``continuous: true``."""
@@ -263,7 +263,7 @@ def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, 
             if error.message != last_error:
                 last_error = error.message
                 message = f"the configuration has changed and cannot be used: jobs fail until it is fixed: {last_error}"
-                current.shared.log.emit(LogLevel.ERROR, message)
+                current.context.log.emit(LogLevel.ERROR, message)
 
 
 @handle_errors

@@ -1,4 +1,4 @@
-"""``drkit status``."""
+"""Commands that report the cluster's status: ``drkit status``, ``drkit metrics`` and ``drkit notify``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,16 @@ from drkit.cli.common import (
     set_up,
     show_json,
 )
+from drkit.cli.metrics import metrics
+from drkit.cli.notify import notify
 from drkit.common.redaction import mask
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the command."""
+    """Register the commands."""
     app.command("status", epilog=exit_codes_help(10, 11, 12))(status)
+    app.command("metrics", epilog=exit_codes_help(12))(metrics)
+    app.command("notify", epilog=exit_codes_help(12))(notify)
 
 
 @handle_errors

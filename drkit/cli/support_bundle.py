@@ -45,7 +45,7 @@ def support_bundle(
     """Collect what a bug report needs in one text file.
 
     The file has versions, the redacted configuration, the logs of the last failed commands, restore journals, drill
-    verdicts and job records. Nothing is sent anywhere. A missing or invalid configuration is no error.
+    verdicts and job records. Nothing is sent anywhere. Works without a valid configuration.
     """
     from drkit.common import state
 

@@ -12,7 +12,7 @@ from drkit.cli.completion import complete_vaults
 
 
 def add_to(app: typer.Typer) -> None:
-    """Register the commands."""
+    """Register ``drkit vault``."""
     epilog = exit_codes_help(3, 10, 11, 12, 13)
     group = typer.Typer(
         help="Accept a vault that was restored from a snapshot.",
@@ -51,7 +51,7 @@ def accept_rollback(
     with reporter() as progress:
         outcomes = [accept_vault_rollback(setup.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
     if as_json:
-        show_json({"carried_out": not plan, "vaults": [asdict(outcome) for outcome in outcomes]})
+        show_json({"plan": plan, "vaults": [asdict(outcome) for outcome in outcomes]})
         return
     for outcome in outcomes:
         print(f"vault {outcome.vault}: rollback {'would be accepted' if plan else 'accepted'}")

@@ -102,13 +102,7 @@ def verify(
     now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
     results.update_known_problems(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
-    _print_results(
-        verification.findings,
-        verification.access_errors,
-        covered,
-        deep=deep,
-        as_json=as_json,
-    )
+    _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
     if verification.findings.problems:
         raise typer.Exit(13)
     for error in verification.access_errors:
@@ -134,14 +128,14 @@ def _print_results(
 ) -> None:
     failures = findings.problems
     if as_json:
-        checked = [{"what": item.subject, "wrong": list(item.problems)} for item in findings.items]
+        checked = [{"subject": item.subject, "problems": list(item.problems)} for item in findings.items]
         verified = not failures and not unreachable
         show_json(
             {
                 "verified": verified,
                 "deep": deep,
-                "looked_at": checked,
-                "unreached": [error.message for error in unreachable],
+                "checked": checked,
+                "unreachable": [error.message for error in unreachable],
                 **(error_as_json(unreachable[0]) if unreachable and not failures else {}),
                 "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
             }

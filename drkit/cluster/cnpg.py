@@ -169,10 +169,8 @@ def choose_instance(
         return "it has no primary yet"
     if target != primary:
         return f"its primary is changing from {primary} to {target}"
-    readable = ready_instances(cluster, cluster_object, pods)
-    candidates = [item for item in readable if item.role == preferred] + [
-        item for item in readable if item.role == "primary"
-    ]
+    ready = ready_instances(cluster, cluster_object, pods)
+    candidates = [instance for role in (preferred, "primary") for instance in ready if instance.role == role]
     return candidates[0] if candidates else f"its primary {primary} is not ready"
 
 
@@ -180,7 +178,7 @@ def _container_id(pod: Object, *, include_unready: bool) -> str:
     """Return the id of the PostgreSQL container, or an empty string if the container is unusable."""
     if pod["metadata"].get("deletionTimestamp"):
         return ""
-    containers = (pod.get("status") or {}).get("containerStatuses") or []
+    containers = fields.items(pod, "status", "containerStatuses")
     server: Object = next((container for container in containers if container["name"] == CONTAINER), {})
     usable = server.get("ready") or (include_unready and "running" in (server.get("state") or {}))
     return str(server.get("containerID", "")) if usable else ""

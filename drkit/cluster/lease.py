@@ -18,9 +18,11 @@ import socket
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from http import HTTPStatus
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists
 from drkit.common import process
 from drkit.common.clock import SystemClock
@@ -36,8 +38,8 @@ if TYPE_CHECKING:
 NAMESPACE, NAME = "kube-system", "drkit"
 _COLLECTION_PATH = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"
 _PATH = f"{_COLLECTION_PATH}/{NAME}"
-_OPERATION_ANNOTATION = "drkit/work"
-_NOT_FOUND, _CONFLICT = 404, 409
+_OPERATION_ANNOTATION = "drkit/operation"
+_CONCURRENT_CHANGE = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT})
 _MAX_DURATION_SECONDS = 600.0
 
 
@@ -112,10 +114,8 @@ class HeldLease:
             try:
                 self._update({"renewTime": _micro_time(self._clock)})
                 wait = self._timing.renew_interval
-            except DrkitError:
-                wait = min(
-                    self._timing.poll_interval, self._timing.renew_interval
-                )  # a drill may have taken the API down
+            except DrkitError:  # a drill may have taken the API down
+                wait = min(self._timing.poll_interval, self._timing.renew_interval)
             except KeyboardInterrupt:
                 return  # drkit is shutting down
 
@@ -124,7 +124,7 @@ class HeldLease:
             try:
                 self._version = _version(_patch(self._api, self._version, spec))
             except KubeRefused as error:
-                if error.status not in {_NOT_FOUND, _CONFLICT}:
+                if error.status not in _CONCURRENT_CHANGE:
                     raise
                 self._refresh()
             else:
@@ -206,12 +206,8 @@ class _Acquisition:
             self.pause(self.timing.poll_interval)
 
     def _has_expired(self, lease: Object | None, since: float) -> bool:
-        duration = _spec(lease).get("leaseDurationSeconds") if lease else None
-        seconds = (
-            min(float(duration), _MAX_DURATION_SECONDS)
-            if isinstance(duration, int | float)
-            else float(self.timing.duration)
-        )
+        duration = fields.number(lease, "spec", "leaseDurationSeconds")
+        seconds = self.timing.duration if duration is None else min(duration, _MAX_DURATION_SECONDS)
         return self.clock.monotonic() - since > seconds
 
     def _try_acquire(self, lease: Object | None) -> str:
@@ -229,11 +225,10 @@ class _Acquisition:
                 return _version(
                     self.api.create(_COLLECTION_PATH, _lease_manifest(metadata, {**spec, "leaseTransitions": 0}))
                 )
-            transitions = _spec(lease).get("leaseTransitions")
-            spec["leaseTransitions"] = transitions + 1 if isinstance(transitions, int) else 1
+            spec["leaseTransitions"] = fields.integer(lease, "spec", "leaseTransitions") + 1
             return _version(_patch(self.api, _version(lease), spec, metadata))
         except KubeRefused as error:
-            if error.status not in {_NOT_FOUND, _CONFLICT}:
+            if error.status not in _CONCURRENT_CHANGE:
                 raise
             return ""
 
@@ -259,7 +254,7 @@ def _lease_manifest(metadata: Object, spec: Object) -> Object:
 
 
 def _parse_holder(lease: Object) -> LeaseHolder | None:
-    spec = _spec(lease)
+    spec = fields.mapping(lease, "spec")
     holder = str(spec.get("holderIdentity") or "")
     if not holder:
         return None
@@ -268,11 +263,6 @@ def _parse_holder(lease: Object) -> LeaseHolder | None:
     return LeaseHolder(
         holder, str(annotations.get(_OPERATION_ANNOTATION, "")), *(str(time or "unknown") for time in times)
     )
-
-
-def _spec(lease: Object) -> Object:
-    spec = lease.get("spec")
-    return spec if isinstance(spec, dict) else {}
 
 
 def _version(lease: Object) -> str:

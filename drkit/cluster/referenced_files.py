@@ -1,8 +1,8 @@
 """Find the files that the settings of k3s, its components, containerd and its systemd unit refer to.
 
-Backup and restore share these rules. Any absolute path in a k3s setting counts, so a setting that drkit has never heard
-of is covered. Configuration files are searched for further paths. Only directories of configuration are read: the
-others hold data.
+Backup and restore share these rules. Any absolute path in a k3s setting counts, which also covers settings that drkit
+does not know. Configuration files are searched for further paths. Only configuration directories are read, because
+other directories hold data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Select the claims to back up, locate their volumes, and find the volumes that no backup covers."""
+"""Select the claims to back up, find their files on the nodes, and list the volumes that no backup covers.
+
+A local volume names its directory. The kubelet mounts any other at ``ROOT/pods/POD-UID/volumes/PLUGIN/PV-NAME``, with
+``/mount`` appended for CSI (Kubernetes: pkg/kubelet/kubelet_getters.go, pkg/volume/csi/csi_mounter.go). The path is
+taken from the node's mount table: ``ROOT`` is configurable, and the directory is empty before the volume is mounted.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ def _matching_claims(entry: VolumeSelector, claims: Sequence[Object]) -> list[Cl
         claim_key(claim)
         for claim in claims
         if claim_key(claim)[0] == entry.namespace
-        and entry.labels.items() <= (claim["metadata"].get("labels") or {}).items()
+        and entry.labels.items() <= fields.labels(claim).items()
     ]
 
 
@@ -67,7 +72,7 @@ def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping
     label = "/".join(claim)
     if claim not in claims:
         raise SourceFailed(f"claim {label} not found", "list the claims: kubectl get pvc -A")
-    volume = volumes.get((claims[claim].get("spec") or {}).get("volumeName") or "")
+    volume = volumes.get(fields.text(claims[claim], "spec", "volumeName"))
     if volume is None:
         raise SourceFailed(f"the claim {label} has no volume yet", "start a pod that mounts the claim")
     if not is_bound(claims[claim], volume):
@@ -92,7 +97,7 @@ def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping
 
 def is_bound(claim: Object, volume: Object) -> bool:
     """Return whether the volume's ``claimRef`` names the claim. The claim's author can set any ``volumeName``."""
-    owner = (volume.get("spec") or {}).get("claimRef") or {}
+    owner = fields.mapping(volume, "spec", "claimRef")
     if (owner.get("namespace"), owner.get("name")) != claim_key(claim):
         return False
     # A volume that an administrator has reserved for the claim has no uid yet.
@@ -100,10 +105,9 @@ def is_bound(claim: Object, volume: Object) -> bool:
 
 
 def _affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
-    required = (spec.get("nodeAffinity") or {}).get("required") or {}
     return [
         str(value)
-        for term in required.get("nodeSelectorTerms") or []
+        for term in fields.items(spec, "nodeAffinity", "required", "nodeSelectorTerms")
         for expression in term.get("matchExpressions") or []
         if expression.get("key") == HOSTNAME_LABEL and expression.get("operator") == "In"
         for value in expression.get("values") or []
@@ -112,7 +116,7 @@ def _affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
 
 def node_names(nodes: Iterable[Object]) -> dict[str, str]:
     """Map hostname labels to node names. The two can differ with a cloud provider."""
-    return {(node["metadata"].get("labels") or {}).get(HOSTNAME_LABEL, ""): node["metadata"]["name"] for node in nodes}
+    return {fields.labels(node).get(HOSTNAME_LABEL, ""): node["metadata"]["name"] for node in nodes}
 
 
 @dataclass(frozen=True, order=True)
@@ -150,7 +154,7 @@ def find_uncovered_volumes(
     for claim in claims:
         spec, key = claim.get("spec") or {}, claim_key(claim)
         existing.add(key)
-        label = (claim["metadata"].get("labels") or {}).get(CLUSTER_LABEL)
+        label = fields.labels(claim).get(CLUSTER_LABEL)
         if (label and (covered is None or PostgresCluster(key[0], label) in covered)) or not spec.get("volumeName"):
             continue
         if key in backed_up:
@@ -159,15 +163,15 @@ def find_uncovered_volumes(
             owner for owner, namespace, prefixes in templates if _matches_template(key, namespace, prefixes)
         }
         result.append(_build_volume(key, claim, spec, used_by))
-    released = [volume for volume in volumes if (volume.get("status") or {}).get("phase") == "Released"]
+    released = [volume for volume in volumes if fields.text(volume, "status", "phase") == "Released"]
     orphaned = [(claimed, volume) for volume in released if (claimed := _claim_ref(volume)) and claimed not in existing]
     result += [_build_volume(claimed, volume, volume["spec"], ()) for claimed, volume in orphaned]
     return sorted(result)
 
 
 def _build_volume(key: Claim, obj: Object, spec: Mapping[str, Any], used_by: Iterable[str]) -> UncoveredVolume:
-    capacity = (obj.get("status") or {}).get("capacity") or spec.get("capacity")
-    size = capacity or ((spec.get("resources") or {}).get("requests") or {})
+    capacity = fields.mapping(obj, "status", "capacity") or spec.get("capacity")
+    size = capacity or fields.mapping(spec, "resources", "requests")
     return UncoveredVolume(
         *key, str(size.get("storage", "")), str(spec.get("storageClassName") or ""), tuple(sorted(used_by))
     )
@@ -242,7 +246,7 @@ def find_network_volumes(volumes: Iterable[Object], claims: Iterable[Object]) ->
 def _claim_prefixes(stateful_set: Object) -> tuple[str, str, tuple[str, ...]]:
     """Return a StatefulSet's display name, its namespace, and the name prefixes of its claims."""
     namespace, name = claim_key(stateful_set)
-    templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
+    templates = fields.items(stateful_set, "spec", "volumeClaimTemplates")
     return f"StatefulSet/{name}", namespace, tuple(f"{item['metadata']['name']}-{name}-" for item in templates)
 
 

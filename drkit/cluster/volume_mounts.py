@@ -178,7 +178,7 @@ class ClaimAccess:
             process.pause(_POLL_SECONDS)
         raise SourceFailed(
             f"the volume of {self} was not mounted within {_MOUNT_SECONDS:.0f} s",
-            f"see why: kubectl get events -n {self.claim[0]} --field-selector involvedObject.name={name}",
+            f"check the events: kubectl get events -n {self.claim[0]} --field-selector involvedObject.name={name}",
         )
 
     def _delete(self, name: str) -> None:

@@ -41,7 +41,7 @@ class _Handler(logging.Handler):
 
 @contextmanager
 def capture(show: Callable[[str], None] | None) -> Iterator[None]:
-    """Collect drkit's log messages. ``show`` receives each one with secrets masked, and must ``remember`` it."""
+    """Collect drkit's log messages. ``show`` receives each one with secrets masked, and calls ``buffer_message``."""
     logger = logging.getLogger("drkit")
     before = logger.handlers, logger.level
     logger.handlers = [_Handler(remember if show is None else lambda message: show(_safe_text(message)))]

@@ -101,13 +101,12 @@ def _known_hosts(ssh: VaultSsh) -> Path:
 def host_key_error(vault: str, url: str, ssh: VaultSsh) -> HostKeyError:
     """Return the error for an unknown or changed key, with fingerprints and the command to accept it."""
     scanned, recorded = scan_host_keys(url), known_host_keys(url, ssh)
-    known = {key.kind: key for key in recorded}
     lines = [f"  offered now: {key.fingerprint} ({key.kind})" for key in scanned]
     lines += [f"  known_hosts: {key.fingerprint} ({key.kind})" for key in recorded]
-    problem = "has changed" if known else "is unknown"
+    problem = "has changed" if recorded else "is unknown"
     new = next((key for key in scanned if key.kind == "ssh-ed25519"), scanned[0] if scanned else None)
     hint = "compare the fingerprint with the one that the provider shows"
-    if known:
+    if recorded:
         hint += "; a changed key can be an attack"
     if new is not None:
         hint += f"; if it is right: drkit check --accept-host-key {new.fingerprint}"

@@ -113,7 +113,7 @@ class TimeAxis:
         gaps = max(len(segments) - 1, 0)
         total = sum(segment.seconds for segment in segments) or 1.0
         self._scale = (right - left - gaps * GAP_WIDTH) / total
-        self._left, self._right = left, right
+        self._right = right
         offset = left
         for segment in segments:
             self._segments.append((segment.began, segment.seconds, offset))

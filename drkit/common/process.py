@@ -6,8 +6,10 @@ cannot do that safely between fork and exec, so children are started through uti
 
 from __future__ import annotations
 
+import grp
 import logging
 import os
+import pwd
 import shlex
 import shutil
 import signal
@@ -139,9 +141,6 @@ def setpriv_prefix(user: str | None) -> list[str]:
 
 
 def _primary_group(user: str) -> str:
-    import grp  # noqa: PLC0415 - only needed when drkit runs as root
-    import pwd  # noqa: PLC0415 - see above
-
     return grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name
 
 

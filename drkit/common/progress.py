@@ -2,6 +2,10 @@
 
 Every JSON line has ``time`` (RFC 3339, UTC, milliseconds), ``level`` and ``message``. Callers add fields such as
 ``job``, ``task``, ``seconds``, ``bytes``, ``code`` and ``hint``.
+
+For ``--verbose``, modules log programs, requests and steps at INFO on ``logging.getLogger(__name__)``. The last lines
+are always buffered, and are saved for ``drkit support-bundle`` if the command fails. Loggers of libraries are left
+alone, because they print headers and bodies.
 """
 
 from __future__ import annotations
@@ -25,7 +29,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import AbstractContextManager
     from datetime import datetime
-    from types import TracebackType
 
     from rich.progress import Progress, TaskID
 
@@ -141,7 +144,7 @@ class JsonReporter:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         return
 
     @contextmanager
@@ -224,7 +227,7 @@ class PlainReporter:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         return
 
     @contextmanager
@@ -290,7 +293,7 @@ class TerminalReporter:
         self._progress.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._progress is not None:
             self._progress.stop()
             self._progress = None

@@ -112,7 +112,7 @@ def exclusive_lock(
         file.seek(0)
         file.truncate()
         json.dump(
-            {"pid": os.getpid(), "doing": activity, "since": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}, file
+            {"pid": os.getpid(), "activity": activity, "since": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}, file
         )
         file.flush()
         yield
@@ -158,7 +158,7 @@ def _describe_holder(file: IO[str]) -> str:
     file.seek(0)
     try:
         record: dict[str, Any] = json.load(file)
-        return f"process {record['pid']} ({record['doing']}, since {record['since']})"
+        return f"process {record['pid']} ({record['activity']}, since {record['since']})"
     except (ValueError, KeyError, TypeError):
         return "another process"
 

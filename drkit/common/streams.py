@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
@@ -14,7 +14,6 @@ from drkit.common.errors import DrkitError, SourceFailed
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
-    from types import TracebackType
 
     from drkit.common.tar import TarInput
 
@@ -169,10 +168,8 @@ class TeeReader:
 
 def widen_pipe(descriptor: int) -> None:
     """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
-    try:
+    with suppress(AttributeError, OSError):
         fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-    except (AttributeError, OSError):
-        return
 
 
 def write_all(descriptor: int, block: memoryview) -> None:
@@ -188,17 +185,13 @@ class MemoryStream:
         self._details = details or {}
         self._content = content
         self._descriptor = os.memfd_create("drkit")
-        view = memoryview(content)
-        while view:
-            view = view[os.write(self._descriptor, view) :]
+        write_all(self._descriptor, memoryview(content))
         os.lseek(self._descriptor, 0, os.SEEK_SET)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         os.close(self._descriptor)
 
     def fileno(self) -> int:

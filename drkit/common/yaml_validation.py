@@ -188,11 +188,9 @@ def _schema_variants(schema: dict[str, Any], root: dict[str, Any]) -> list[dict[
     if "$ref" in schema:
         return _schema_variants(root["$defs"][schema["$ref"].rpartition("/")[2]], root)
     alternatives = [*schema.get("anyOf", ()), *schema.get("oneOf", ()), *schema.get("allOf", ())]
-    return (
-        [variant for alternative in alternatives for variant in _schema_variants(alternative, root)]
-        if alternatives
-        else [schema]
-    )
+    if not alternatives:
+        return [schema]
+    return [variant for alternative in alternatives for variant in _schema_variants(alternative, root)]
 
 
 def _as_expectation(message: str) -> str:

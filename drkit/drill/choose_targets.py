@@ -20,7 +20,6 @@ from drkit.drill.scenario.model import (
     KubeApiProbeSpec,
     NodeSelector,
     PodSelector,
-    SqlProbeSpec,
     SqlReadProbeSpec,
     SqlWriteProbeSpec,
     TcpProbeSpec,
@@ -31,8 +30,7 @@ from drkit.drill.snapshot import find_postgres, find_primary, join_host_port, pr
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from drkit.drill.scenario import model
-    from drkit.drill.scenario.model import FaultSpec, Scenario
+    from drkit.drill.scenario.model import FaultSpec, ProbeSpec, Scenario
     from drkit.drill.snapshot import ClusterSnapshot, NodeInfo, PodInfo, ServiceInfo
 
 
@@ -48,10 +46,7 @@ _SELECTOR_DESCRIPTIONS = {
     "etcd": "a server with an etcd member",
     "any": "in the cluster",
 }
-
-
 _DNS_LABELS = {"k8s-app": "kube-dns"}
-
 _DNS_PORT = 53
 _MIN_SERVERS_FOR_FAILOVER = 2
 
@@ -155,7 +150,8 @@ def _describe_count(nodes: Sequence[NodeInfo]) -> str:
 def _matching_nodes(label: str, selector: NodeSelector, snapshot: ClusterSnapshot) -> list[NodeInfo]:
     """Return the nodes that match the selector, preferred ones first, whether eligible or not."""
     by_name = _sorted_nodes(snapshot)
-    servers, workers = ([node for node in by_name if node.is_server is is_server] for is_server in (True, False))
+    servers = [node for node in by_name if node.is_server]
+    workers = [node for node in by_name if not node.is_server]
     match selector.node:
         case "worker":
             primaries = {pod.node for pod in primary_pods(snapshot)}
@@ -264,7 +260,7 @@ def _candidate_pods(label: str, selector: PodSelector, snapshot: ClusterSnapshot
     return [pod for pod in pods if pod is not None]
 
 
-def resolve_probes(spec: model.ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
+def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: Collection[str]) -> list[Probe]:
     """Return one probe for each endpoint that a probe specification selects.
 
     The resolved ``options`` depend on the kind:
@@ -285,7 +281,7 @@ def resolve_probes(spec: model.ProbeSpec, snapshot: ClusterSnapshot, affected_no
         case TcpProbeSpec():
             return [_build_probe(spec, spec.address, spec.address, {"address": spec.address})]
         case SqlReadProbeSpec() | SqlWriteProbeSpec():
-            return [_sql_probe(spec, spec.through, snapshot)]
+            return [_sql_probe(spec, snapshot)]
         case KubeApiProbeSpec():
             return _kube_api_probes(spec, snapshot, affected_nodes)
         case DnsProbeSpec():
@@ -307,9 +303,9 @@ def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
 
 
 def _build_probe(
-    spec: model.ProbeSpec, label: str, where: str, options: Mapping[str, str], *, several: bool = False
+    spec: ProbeSpec, label: str, where: str, options: Mapping[str, str], *, several: bool = False
 ) -> Probe:
-    prefix = {"http": "page"}.get(spec.kind, spec.kind)
+    prefix = "page" if spec.kind == "http" else spec.kind
     name = f"{spec.name or prefix}/{label}" if several or not spec.name else spec.name
     return Probe(name, spec.kind, where, spec.every, spec.timeout, spec.window, spec.session, options=dict(options))
 
@@ -331,29 +327,22 @@ def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:
         parts = urlsplit(url)
         short = parts.netloc if hosts[parts.netloc] == 1 else f"{parts.netloc}{parts.path}"
         options = {"url": url, **({"address": spec.address} if spec.address else {})}
-        where = f"{url} at {spec.address}" if spec.address else url
-        resolved.append(_build_probe(spec, short, where, options, several=len(urls) > 1))
+        endpoint = f"{url} at {spec.address}" if spec.address else url
+        resolved.append(_build_probe(spec, short, endpoint, options, several=len(urls) > 1))
     return resolved
 
 
-def _sql_probe(spec: SqlProbeSpec, through: str | None, snapshot: ClusterSnapshot) -> Probe:
+def _sql_probe(spec: SqlReadProbeSpec | SqlWriteProbeSpec, snapshot: ClusterSnapshot) -> Probe:
     label = f"probe {spec.kind}"
     cluster = find_postgres(label, spec.cluster, snapshot)
     poolers = [pooler for pooler in snapshot.poolers_of(cluster) if pooler.kind == "rw"]
-    if through == "pooler" and not poolers:
+    if spec.through == "pooler" and not poolers:
         raise PreflightFailed(f"{label}: {cluster} has no pooler of type rw", "remove `through: pooler`")
-    if poolers and through in {None, "pooler"}:
+    if poolers and spec.through in {None, "pooler"}:
         name = poolers[0].name
     else:
-        name = f"{cluster.name}-{'ro' if through == 'replicas' else 'rw'}"
-    service = next(
-        (
-            candidate
-            for candidate in snapshot.services
-            if (candidate.namespace, candidate.name) == (cluster.namespace, name)
-        ),
-        None,
-    )
+        name = f"{cluster.name}-{'ro' if spec.through == 'replicas' else 'rw'}"
+    service = next((service for service in snapshot.services if str(service) == f"{cluster.namespace}/{name}"), None)
     if service is None or not service.ports:
         raise PreflightFailed(
             f"{label}: there is no service {cluster.namespace}/{name}", f"kubectl get services -n {cluster.namespace}"
@@ -373,16 +362,11 @@ def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected
         return [_agent_proxy_probe(spec, snapshot, affected_nodes)]
     if spec.at == "kubeconfig":
         servers = list(snapshot.servers)
+    elif spec.at == "each":
+        servers = [f"https://{endpoint}" for endpoint in snapshot.api]
     else:
-        affected_addresses = {
-            address for node in snapshot.nodes if node.name in affected_nodes for address in node.addresses
-        }
-        endpoints = (
-            snapshot.api
-            if spec.at == "each"
-            else [endpoint for endpoint in snapshot.api if _host(endpoint) not in affected_addresses]
-        )
-        servers = [f"https://{endpoint}" for endpoint in endpoints]
+        affected = {address for node in snapshot.nodes if node.name in affected_nodes for address in node.addresses}
+        servers = [f"https://{endpoint}" for endpoint in snapshot.api if _host(endpoint) not in affected]
     if not servers:
         raise PreflightFailed(
             f"probe kube-api: there is no server to probe ({spec.at})",
@@ -426,5 +410,5 @@ def _dns_probe(spec: DnsProbeSpec, snapshot: ClusterSnapshot) -> Probe:
 
 
 def _is_dns(service: ServiceInfo) -> bool:
-    labelled = service.labels.get("k8s-app") == "kube-dns"
-    return service.namespace == "kube-system" and labelled and _DNS_PORT in service.ports
+    has_labels = _DNS_LABELS.items() <= service.labels.items()
+    return service.namespace == "kube-system" and has_labels and _DNS_PORT in service.ports

@@ -23,7 +23,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.text_format import join_truncated
 from drkit.drill.record import PATCHES_CHECKED, ClusterEvent
 from drkit.drill.resolved_scenario import PATCHES_KEPT
-from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
+from drkit.providers import provider
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -84,11 +84,7 @@ class HealthProblem:
 
 
 def find_problems(
-    objects: Mapping[str, Sequence[Object]],
-    now: datetime,
-    *,
-    targets: Iterable[TargetHealth] = (),
-    expected: Mapping[str, Sequence[Object]] | None = None,
+    objects: Objects, now: datetime, *, targets: Iterable[TargetHealth] = (), expected: Objects | None = None
 ) -> tuple[HealthProblem, ...]:
     """Return the cluster's health problems, sorted.
 
@@ -97,19 +93,19 @@ def find_problems(
         targets: the load balancer's health checks.
         expected: an earlier listing. Objects missing since then are problems too, except for pods.
     """
-    found = [
+    problems = [
         HealthProblem(_subject(kind, resource), message)
         for kind in HEALTH_KINDS
         for resource in objects.get(kind, ())
         if (message := _object_problem(kind, resource, now))
     ]
-    found += [
+    problems += [
         HealthProblem(f"the load balancer's target {health.target}:{health.port}", f"is {health.status}")
         for health in targets
-        if health.status != TARGET_HEALTHY
+        if health.status != provider.HEALTHY
     ]
-    found += [HealthProblem(subject, "no longer exists") for subject in _missing_objects(objects, expected or {})]
-    return tuple(sorted(found))
+    problems += [HealthProblem(subject, "no longer exists") for subject in _missing_objects(objects, expected or {})]
+    return tuple(sorted(problems))
 
 
 def new_problems(current: Iterable[HealthProblem], before: Collection[HealthProblem]) -> tuple[HealthProblem, ...]:
@@ -118,9 +114,7 @@ def new_problems(current: Iterable[HealthProblem], before: Collection[HealthProb
     return tuple(problem for problem in current if problem.subject not in already_unhealthy)
 
 
-def _missing_objects(
-    objects: Mapping[str, Sequence[Object]], expected: Mapping[str, Sequence[Object]]
-) -> Iterator[str]:
+def _missing_objects(objects: Objects, expected: Objects) -> Iterator[str]:
     for kind in HEALTH_KINDS:
         if kind != POD:
             present = {_subject(kind, resource) for resource in objects.get(kind, ())}
@@ -148,13 +142,11 @@ def _object_problem(kind: str, resource: Object, now: datetime) -> str:
         case "Cluster":
             return _postgres_problem(resource)
         case "DaemonSet":
-            return _readiness_problem(
-                resource, fields.integer(resource, "status", "desiredNumberScheduled"), "numberReady"
-            )
+            desired = fields.integer(resource, "status", "desiredNumberScheduled")
+            return _readiness_problem(resource, desired, "numberReady")
         case "Deployment":
-            return _readiness_problem(resource, _desired_replicas(resource), "readyReplicas") or _rollout_problem(
-                resource
-            )
+            problem = _readiness_problem(resource, _desired_replicas(resource), "readyReplicas")
+            return problem or _rollout_problem(resource)
         case _:
             return _readiness_problem(resource, _desired_replicas(resource), "readyReplicas")
 
@@ -183,10 +175,8 @@ def _pod_problem(pod: Object, now: datetime) -> str:
 
 
 def _postgres_problem(cluster: Object) -> str:
-    ready, desired = (
-        fields.integer(cluster, "status", "readyInstances"),
-        fields.integer(cluster, "spec", "instances") or 1,
-    )
+    ready = fields.integer(cluster, "status", "readyInstances")
+    desired = fields.integer(cluster, "spec", "instances") or 1
     phase = fields.text(cluster, "status", "phase") or "unknown"
     primary, target = fields.text(cluster, "status", "currentPrimary"), fields.text(cluster, "status", "targetPrimary")
     if phase != HEALTHY or ready != desired:
@@ -203,10 +193,9 @@ def _readiness_problem(workload: Object, desired: int, ready_field: str) -> str:
     ready = fields.integer(workload, "status", ready_field)
     if ready < desired:
         return f"has {ready} of {desired} pods ready"
-    observed = fields.integer(workload, "status", "observedGeneration") >= fields.integer(
-        workload, "metadata", "generation"
-    )
-    return "" if observed else "has a change that its controller has not observed yet"
+    if fields.integer(workload, "status", "observedGeneration") < fields.integer(workload, "metadata", "generation"):
+        return "has a change that its controller has not observed yet"
+    return ""
 
 
 def _rollout_problem(deployment: Object) -> str:
@@ -223,7 +212,7 @@ def list_objects(api: KubeApi, kinds: Iterable[str] = tuple(LIST_PATHS)) -> dict
         KubeRefused: listing is denied.
     """
     requested = tuple(kinds)
-    with ThreadPoolExecutor(_LIST_THREADS, "look") as pool:
+    with ThreadPoolExecutor(_LIST_THREADS, "list") as pool:
         return dict(zip(requested, pool.map(partial(_list_kind, api), requested), strict=True))
 
 
@@ -242,11 +231,6 @@ class HealthBaseline:
         self._api, self._clock, self._targets = api, clock, targets
         self._expected: Objects = {}
         self._before: tuple[HealthProblem, ...] = ()
-
-    @property
-    def before(self) -> tuple[HealthProblem, ...]:
-        """The problems that existed when the baseline was captured."""
-        return self._before
 
     def capture(self, by_kind: Objects) -> tuple[HealthProblem, ...]:
         """Use these objects as the baseline and return the problems that already exist.

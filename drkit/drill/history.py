@@ -1,7 +1,7 @@
-"""The records and verdicts of past drills on this machine.
+"""The records and reports of past drills on this machine.
 
-Each run has ``drills/<run>.jsonl`` and ``drills/<run>.verdict.json`` in the state directory. A run's name starts with
-its UTC time, as in ``20261122T024500Z-worker-down``.
+Each run has its record ``drills/<run>.jsonl`` in the state directory, and next to it the verdict as JSON, HTML and
+JUnit XML. A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``.
 """
 
 from __future__ import annotations
@@ -63,10 +63,12 @@ def reserve_run_name(scenario: str, clock: Clock) -> str:
     a lock until its second is over.
     """
 
-    def busy_error(who: str) -> ClusterBusy:
-        return ClusterBusy(f"too many drills are starting at once on this machine: {who}", "start them one at a time")
+    def busy_error(holder: str) -> ClusterBusy:
+        return ClusterBusy(
+            f"too many drills are starting at once on this machine: {holder}", "start them one at a time"
+        )
 
-    with state.exclusive_lock("drill-begins", f"drill {scenario}", _LOCK_TIMEOUT, busy_error, lambda _: None):
+    with state.exclusive_lock("drill-start", f"drill {scenario}", _LOCK_TIMEOUT, busy_error, lambda _: None):
         _prune_records(scenario)
         now = clock.now()
         process.pause(1.0 - now.microsecond / 1e6)
@@ -75,8 +77,7 @@ def reserve_run_name(scenario: str, clock: Clock) -> str:
 
 def _prune_records(scenario: str) -> None:
     """Remove old records and HTML reports. Verdicts are kept for the trend."""
-    records = (path for path in drills_dir().glob(f"*{RECORD_SUFFIX}") if _RUN_NAME.fullmatch(path.stem))
-    matching = sorted(path for path in records if path.stem.partition("-")[2] == scenario)
+    matching = [path for path in _list_records() if path.stem.partition("-")[2] == scenario]
     for old in matching[: 1 - RETAINED_RUNS]:
         old.with_suffix(".html").unlink(missing_ok=True)
         old.unlink(missing_ok=True)
@@ -89,9 +90,11 @@ def record_path(run: str) -> Path:
 
 def newest_record() -> Path | None:
     """Return the path of the newest record, if any."""
-    return max(
-        (path for path in drills_dir().glob(f"*{RECORD_SUFFIX}") if _RUN_NAME.fullmatch(path.stem)), default=None
-    )
+    return max(_list_records(), default=None)
+
+
+def _list_records() -> list[Path]:
+    return sorted(path for path in drills_dir().glob(f"*{RECORD_SUFFIX}") if _RUN_NAME.fullmatch(path.stem))
 
 
 def newest_runs(cluster: str | None = None, *, valid_only: bool = False) -> dict[str, PastRun]:
@@ -131,5 +134,5 @@ def _read_run(run: str, path: Path) -> PastRun | None:
     outcome, cluster = fields.text(document, "outcome"), fields.text(document, "cluster")
     if not outcome:
         return None
-    is_valid = outcome != INVALID and fields.at(document, "unsound") is not True
+    is_valid = outcome != INVALID and fields.at(document, "inconclusive") is not True
     return PastRun(run, cluster, fields.text(document, "started"), outcome, is_valid)

@@ -1,4 +1,4 @@
-"""The fault phase of a drill: arm, inject, confirm and revert each fault on time, recording every step."""
+"""The fault phase of a drill: create, arm, inject, confirm and revert each fault, recording every step."""
 
 from __future__ import annotations
 
@@ -185,11 +185,8 @@ class FaultInjector:
         if len(expired) < number:
             active = {self._injections[index].target for index in range(number) if index not in expired}
             recovering = {self._injections[index].target for index in expired} - active
-            problems = [
-                problem
-                for problem in problems
-                if problem.startswith(tuple(f"{subject_name(NODE, '', node)} " for node in recovering))
-            ]
+            subjects = tuple(f"{subject_name(NODE, '', node)} " for node in recovering)
+            problems = [problem for problem in problems if problem.startswith(subjects)]
         return "; ".join(problems)
 
     def _confirm(self, number: int, fault: Fault) -> bool:
@@ -224,11 +221,10 @@ class FaultInjector:
                     self._revert_errors.append(error)
             else:
                 self._reverted[number].set()
-                retried = retries_left < _REVERT_ATTEMPTS - 1
+                if retries_left < _REVERT_ATTEMPTS - 1 and message == NOTHING_TO_REVERT:
+                    message = _REVERTED_EARLIER
                 with suppress(ProberFailed):
-                    self._record_phase(
-                        number, REVERTED, _REVERTED_EARLIER if retried and message == NOTHING_TO_REVERT else message
-                    )
+                    self._record_phase(number, REVERTED, message)
                 return
 
     def _record_phase(self, number: int, phase: str, message: str = "") -> None:

@@ -1,4 +1,4 @@
-"""The measurement during a drill: probe connections, the prober process and the cluster watcher."""
+"""The measurement during a drill: the probes' routes, the prober process and the cluster watcher."""
 
 from __future__ import annotations
 

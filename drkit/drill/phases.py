@@ -9,7 +9,7 @@ import json
 import os
 import subprocess
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
@@ -99,13 +99,13 @@ def run_phases(
     """
     with Recorder(path, time.monotonic()) as recorder:
         recorder.write(begin(0.0), durably=True)
-        running = _Run(recorder, drill, components, reporter)
+        runner = _Run(recorder, drill, components, reporter)
         try:
-            running.execute()
+            runner.execute()
         except KeyboardInterrupt:
             recorder.write(EndEntry(recorder.at(), INTERRUPTED), durably=True)
             raise Interrupted(
-                f"interrupted; {running.revert_failures or 'the faults are reverted'} (record: {path})"
+                f"interrupted; {runner.revert_failures or 'the faults are reverted'} (record: {path})"
             ) from None
         except DrkitError as error:
             recorder.write(EndEntry(recorder.at(), BROKEN, error.message), durably=True)
@@ -124,15 +124,14 @@ class _Run:
         )
 
     def execute(self) -> None:
-        with ExitStack() as stack:
-            prober = stack.enter_context(self._components.measurement(self._recorder))
-            if self._wait_for_steady_state(prober):
-                self._inject_faults(prober)
-                self._wait_for_recovery(prober)
+        with self._components.measurement(self._recorder) as guard:
+            if self._wait_for_steady_state(guard):
+                self._inject_faults(guard)
+                self._wait_for_recovery(guard)
         for entry in self._components.final_entries(self._recorder):
             self._recorder.write(entry, durably=True)
 
-    def _wait_for_steady_state(self, prober: MeasurementGuard) -> bool:
+    def _wait_for_steady_state(self, guard: MeasurementGuard) -> bool:
         """Wait until the cluster is healthy and every probe has succeeded for long enough."""
         required = self._drill.steady_seconds
         with self._reporter.task(f"steady state, {required:.0f} s"):
@@ -140,10 +139,10 @@ class _Run:
             while problems := self._current_problems(lambda: self._unhealthy_probes(required)):
                 if time.monotonic() > deadline:
                     break
-                self._wait(prober)
+                self._wait(guard)
         return self._record_steady(BEFORE, problems)
 
-    def _inject_faults(self, prober: MeasurementGuard) -> None:
+    def _inject_faults(self, guard: MeasurementGuard) -> None:
         drill = self._drill
         injector = FaultInjector(
             self._components.faults, drill.injections, self._recorder, self._components.node_problems
@@ -153,7 +152,7 @@ class _Run:
             try:
                 injector.start()
                 while not injector.done:
-                    self._wait(prober)
+                    self._wait(guard)
             finally:
                 injector.stop()
                 self.revert_failures = "; ".join(
@@ -165,13 +164,13 @@ class _Run:
         if injector.errors:
             raise injector.errors[0]
 
-    def _wait_for_recovery(self, prober: MeasurementGuard) -> None:
+    def _wait_for_recovery(self, guard: MeasurementGuard) -> None:
         with self._reporter.task("waiting until the cluster is healthy"):
             deadline = time.monotonic() + self._drill.settle_seconds
             while problems := self._current_problems(lambda: self._unhealthy_probes(0.0) or self._unstable_probes()):
                 if time.monotonic() > deadline:
                     break
-                self._wait(prober)
+                self._wait(guard)
         self._record_steady(AFTER, problems)
 
     def _current_problems(self, probe_problems: Callable[[], Sequence[str]]) -> Sequence[str]:
@@ -182,12 +181,12 @@ class _Run:
         return unhealthy_series(self._follower.poll().items(), self._recorder.at(), seconds, self._stale_seconds)
 
     def _unstable_probes(self) -> list[str]:
-        unstable = (
-            name
+        required = self._drill.needed
+        return [
+            f"{name} has not succeeded {required} times in a row"
             for (name, _), status in self._follower.poll().items()
-            if status.consecutive_successes < self._drill.needed
-        )
-        return [f"{name} has not succeeded {self._drill.needed} times in a row" for name in unstable]
+            if status.consecutive_successes < required
+        ]
 
     def _record_steady(self, when: str, problems: Sequence[str]) -> bool:
         self._recorder.write(
@@ -195,8 +194,8 @@ class _Run:
         )
         return not problems
 
-    def _wait(self, prober: MeasurementGuard) -> None:
-        prober.check_alive()
+    def _wait(self, guard: MeasurementGuard) -> None:
+        guard.check_alive()
         process.check_interrupt()
         process.pause(_POLL_SECONDS)
 
@@ -303,7 +302,7 @@ def _backup_details(output: bytes, status: int) -> dict[str, str]:
     """Return the exit status with the recovery point's id or the error message."""
     try:
         document = json.loads(output)
-        point = str(document.get("point", {}).get("id", "")) or str(document.get("error", {}).get("message", ""))
+        message = str(document.get("point", {}).get("id", "")) or str(document.get("error", {}).get("message", ""))
     except (ValueError, AttributeError):
-        point = ""
-    return {"status": str(status), "message": point}
+        message = ""
+    return {"status": str(status), "message": message}

@@ -1,6 +1,9 @@
-"""The temporary database and role that SQL probes use.
+"""The temporary database of the SQL probes: its creation, its table of writes, and reading that table back.
 
 Each drill generates a password that only this process and the prober know. The server receives a SCRAM verifier.
+
+Each row holds the drill's id, the probe's name and a number. There is deliberately no unique constraint: a write that a
+pooler or client repeats must be visible.
 """
 
 from __future__ import annotations

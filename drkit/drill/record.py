@@ -146,8 +146,8 @@ class ClusterEvent(RecordEntry):
 
     Attributes:
         type: one of the event types below.
-        subject: the subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
-        details: details, such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
+        subject: a node, ``namespace/pod``, ``namespace/service`` or ``target:port``.
+        details: such as ``{"from": "main-db-1", "to": "main-db-2"}`` for a promotion.
         timestamp: the cluster's own RFC 3339 timestamp, if any.
     """
 

@@ -141,8 +141,8 @@ class ScenarioRunner:
         """
         cluster_objects = cluster_health.list_objects(self._cluster.kube)
         snapshot = self._snapshot(cluster_objects)
-        chosen = resolve_scenario(name, scenario, snapshot)
-        drill = replace(chosen, probes=(*chosen.probes, CONTROL_PROBE))
+        resolved = resolve_scenario(name, scenario, snapshot)
+        drill = replace(resolved, probes=(*resolved.probes, CONTROL_PROBE))
         run_id = history.reserve_run_name(name, self._clock) if lease else history.run_name(name, self._clock.now())
         context = self._fault_context(run_id, drill, cluster_objects)
         faults = tuple(create_fault(injection, context, number) for number, injection in enumerate(drill.injections))
@@ -172,16 +172,16 @@ class ScenarioRunner:
     def _fault_context(self, run_id: str, drill: Drill, cluster_objects: Objects) -> FaultContext:
         affected = affected_hosts(drill, self._config.drills.watchdog, cluster_objects[NODE])
         return FaultContext(
-            run_id,
-            self._cluster.name,
-            self._cluster.nodes,
-            self._cluster.servers,
-            self._cluster.kube,
-            self._cluster.power,
-            self._cluster.watchdog and self._cluster.watchdog.avoiding(affected),
-            NO_WATCHDOG in self._forced,
-            self._config.drills.k3s_binary,
-            self._own_pod,
+            run=run_id,
+            cluster=self._cluster.name,
+            nodes=self._cluster.nodes,
+            servers=self._cluster.servers,
+            kube=self._cluster.kube,
+            power=self._cluster.power,
+            watchdog=self._cluster.watchdog and self._cluster.watchdog.avoiding(affected),
+            allow_unwatched=NO_WATCHDOG in self._forced,
+            k3s_binary=self._config.drills.k3s_binary,
+            pod=self._own_pod,
         )
 
     def _preconditions(
@@ -255,28 +255,25 @@ class ScenarioRunner:
                 begin = partial(self._begin_entry, plan)
                 run_phases(path, begin, plan.drill, self._components(plan, passwords, lease), self._reporter)
             finally:
-                judged = self._judge(path)
-        return judged
+                # A drill that ended early gets its reports too.
+                verdict = record_file.judge_file(path)
+                files = report_files.write_reports(path, verdict)
+        return verdict, files
 
     def _enforce_refusals(self, plan: DrillPlan) -> None:
         """Report warnings and overridden refusals, and raise if any refusal remains."""
         for refusal in plan.refusals:
-            if refusal.warns:
-                self._reporter.warn(refusal.sentence)
+            if refusal.is_warning:
+                self._reporter.warn(refusal.message)
         for refusal in overridden_refusals(plan.refusals, self._forced):
-            self._reporter.warn(f"forced, {refusal.name}: {refusal.sentence}")
+            self._reporter.warn(f"forced, {refusal.name}: {refusal.message}")
         blocking = blocking_refusals(plan.refusals, self._forced)
         if blocking:
-            names = [refusal.name for refusal in blocking if refusal.may_be_forced]
+            names = [refusal.name for refusal in blocking if refusal.forceable]
             force = f"; to override: {' '.join(f'--force {name}' for name in dict.fromkeys(names))}" if names else ""
             raise PreflightFailed(
-                "\n".join(f"{refusal.name}: {refusal.sentence}" for refusal in blocking), f"nothing was touched{force}"
+                "\n".join(f"{refusal.name}: {refusal.message}" for refusal in blocking), f"nothing was touched{force}"
             )
-
-    def _judge(self, path: Path) -> tuple[Verdict, DrillFiles]:
-        """Judge the record and write the reports, even if the drill ended early."""
-        verdict = record_file.judge_file(path)
-        return verdict, report_files.write_reports(path, verdict)
 
     def _begin_entry(self, plan: DrillPlan, at: float) -> BeginEntry:
         return BeginEntry(
@@ -309,8 +306,8 @@ class ScenarioRunner:
             for pod in cluster.instances
         ]
         return DrillComponents(
-            plan.faults,
-            Measurement(
+            faults=plan.faults,
+            measurement=Measurement(
                 plan.drill.probes,
                 context,
                 self._cluster.apis,
@@ -319,13 +316,13 @@ class ScenarioRunner:
                 lambda: lease.lost,
                 instances,
             ),
-            plan.baseline.problems,
-            plan.baseline.node_problems,
-            lambda recorder: chain(
+            problems=plan.baseline.problems,
+            node_problems=plan.baseline.node_problems,
+            final_entries=lambda recorder: chain(
                 self._read_rows(recorder, plan),
                 self._patch_check(plan.drill).final_events(recorder, plan.applied_patches),
             ),
-            partial(run_concurrently, plan.drill.during, self._config_file),
+            concurrent_job=partial(run_concurrently, plan.drill.during, self._config_file),
         )
 
     @contextmanager
@@ -350,22 +347,15 @@ class ScenarioRunner:
 
     def _read_rows(self, recorder: Recorder, plan: DrillPlan) -> Iterable[RecordEntry]:
         """Yield the rows of every write probe from every instance of its cluster."""
+        clusters = {str(cluster): cluster for cluster in plan.snapshot.postgres}
         for probe in plan.drill.probes:
             if probe.kind == SQL_WRITE:
-                cluster = _parse_cluster(probe.options["cluster"])
-                info = next(candidate for candidate in plan.snapshot.postgres if str(candidate) == str(cluster))
-                yield from read_all_instances(
-                    recorder,
-                    plan.run,
-                    [probe.name],
-                    [
-                        LedgerInstance(
-                            name, PodDatabase(self._cluster.kube, cluster.namespace, name, probe.options["database"])
-                        )
-                        for name in info.instances
-                    ],
-                    timeout=_LEDGER_SECONDS,
-                )
+                cluster, database = clusters[probe.options["cluster"]], probe.options["database"]
+                instances = [
+                    LedgerInstance(pod, PodDatabase(self._cluster.kube, cluster.namespace, pod, database))
+                    for pod in cluster.instances
+                ]
+                yield from read_all_instances(recorder, plan.run, [probe.name], instances, timeout=_LEDGER_SECONDS)
 
 
 def _parse_cluster(name: str) -> PostgresCluster:

@@ -86,7 +86,7 @@ class DrillPreview:
             "",
             f"must happen: {', '.join(drill.expect) or 'nothing'}; must hold: {', '.join(drill.hold) or 'nothing'}",
             *(
-                f"{'note' if refusal.warns else 'refused'}, {refusal.name}: {refusal.sentence}"
+                f"{'note' if refusal.is_warning else 'refused'}, {refusal.name}: {refusal.message}"
                 for refusal in self.plan.refusals
             ),
             "",
@@ -120,9 +120,9 @@ def lock_drills(cluster: str, operation: str) -> AbstractContextManager[None]:
         ClusterBusy: another local process holds the lock.
     """
 
-    def busy_error(who: str) -> ClusterBusy:
+    def busy_error(holder: str) -> ClusterBusy:
         return ClusterBusy(
-            f"another drill of this cluster is running on this machine: {who}",
+            f"another drill of this cluster is running on this machine: {holder}",
             "wait for it, or stop it with Ctrl-C, which reverts its faults; after a kill, run drkit drill undo",
         )
 
@@ -217,7 +217,7 @@ class SuiteRunner:
                         raise
                     needs_cooldown = needs_cleanup = needs_cleanup or not isinstance(error, PreflightFailed)
                     skipped.append(_not_run(entry.name, error))
-                    self._reporter.warn(f"{entry.name}: {skipped[-1].why}")
+                    self._reporter.warn(f"{entry.name}: {skipped[-1].reason}")
                 else:
                     if len(scenarios) > 1:  # a suite takes hours, and its reports come at the end
                         self._reporter.note(f"{entry.name}: {wording.verdict_headline(verdicts[-1][0])}")

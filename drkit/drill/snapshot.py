@@ -25,14 +25,8 @@ if TYPE_CHECKING:
 
 _ROLE = "node-role.kubernetes.io/"
 _SERVER_ROLES = frozenset({"control-plane", "master"})
-
-
 _ADDRESS_TYPES = ("InternalIP", "ExternalIP")
-
-
 _TERMINAL_PHASES = frozenset({"Succeeded", "Failed"})
-
-
 _SLICE_LABEL = "kubernetes.io/service-name"
 _API_SERVICE = ("default", "kubernetes")
 
@@ -161,11 +155,11 @@ def from_objects(
             address and port of its API.
     """
     parsed_nodes = _sorted(_parse_node(node) for node in nodes)
-    instances = tuple(pods)
+    all_pods = tuple(pods)
     return ClusterSnapshot(
         parsed_nodes,
-        _sorted(_parse_pod(pod) for pod in instances),
-        _sorted(_parse_postgres(cluster, instances) for cluster in clusters),
+        _sorted(_parse_pod(pod) for pod in all_pods),
+        _sorted(_parse_postgres(cluster, all_pods) for cluster in clusters),
         _sorted(_parse_pooler(pooler) for pooler in poolers),
         _sorted(_parse_service(service) for service in services),
         _api_endpoints(endpoint_slices)
@@ -258,10 +252,8 @@ def _parse_service(service: Object) -> ServiceInfo:
 def _api_endpoints(slices: Iterable[Object]) -> tuple[str, ...]:
     endpoints = set()
     for endpoint_slice in slices:
-        if (
-            fields.namespace(endpoint_slice),
-            fields.labels(endpoint_slice).get(_SLICE_LABEL),
-        ) != _API_SERVICE:
+        service = fields.namespace(endpoint_slice), fields.labels(endpoint_slice).get(_SLICE_LABEL)
+        if service != _API_SERVICE:
             continue
         ports = [
             port for port in (fields.integer(entry, "port") for entry in fields.items(endpoint_slice, "ports")) if port

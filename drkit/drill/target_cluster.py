@@ -75,9 +75,8 @@ class DrillCluster:
             for name in assessment.affected_nodes
         }
         by_preference = sorted(self.nodes, key=lambda name: (name in affected, name not in self.servers))
-        return [self.nodes[name] for name in by_preference if name not in disrupted], [
-            self.nodes[name] for name in affected
-        ]
+        reachable = [self.nodes[name] for name in by_preference if name not in disrupted]
+        return reachable, [self.nodes[name] for name in affected]
 
 
 def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
@@ -108,16 +107,16 @@ def open_target_cluster(config: Config, reporter: Reporter) -> DrillCluster:
     )
     addresses = [(machine.address, machine.api_port) for machine in machines if machine.is_server]
     return DrillCluster(
-        cluster.name,
-        connected,
-        fail_fast_api,
-        (fail_fast_api, *_other_api_clients(access, addresses)),
-        access,
-        nodes,
-        servers,
-        power,
-        _create_watchdog(config, nodes),
-        config.drills.in_lab,
+        name=cluster.name,
+        kube=connected,
+        fail_fast_api=fail_fast_api,
+        apis=(fail_fast_api, *_other_api_clients(access, addresses)),
+        access=access,
+        nodes=nodes,
+        servers=servers,
+        power=power,
+        watchdog=_create_watchdog(config, nodes),
+        in_lab=config.drills.in_lab,
     )
 
 
@@ -137,12 +136,10 @@ def require_lab(name: str, nodes: Iterable[str], power: PowerControl) -> None:
 
 def _other_api_clients(access: ApiAccess, servers: Sequence[tuple[str, int]]) -> list[HttpApi]:
     """Return clients for the reachable servers that the kubeconfig does not name."""
-    others = [
-        (host, port) for host, port in servers if host != urlsplit(access.server).hostname and is_port_open(host, port)
-    ]
     return [
         client.connect(replace(access, server=f"https://{join_host_port(host, port)}"), FAIL_FAST_LIMITS)
-        for host, port in others
+        for host, port in servers
+        if host != urlsplit(access.server).hostname and is_port_open(host, port)
     ]
 
 

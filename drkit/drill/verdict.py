@@ -1,4 +1,4 @@
-"""The verdict of a drill, as computed by the judge and shown in reports.
+"""The verdict of a drill and the findings behind it, as computed by the judge and shown in reports.
 
 Durations are in seconds. Points in time are seconds since the start of the record.
 """
@@ -17,15 +17,13 @@ OUTCOMES = (KEPT, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
 EXIT_CODES = {KEPT: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
 
-DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER = (
-    "detection",
-    "endpoint removal",
-    "load balancer check",
-    "promotion",
-    "rescheduling",
-    "reconnection",
-    "not explained",
-)
+DETECTION = "detection"
+ENDPOINTS = "endpoint removal"
+BALANCER = "load balancer check"
+PROMOTION = "promotion"
+RESCHEDULING = "rescheduling"
+RECONNECTION = "reconnection"
+OTHER = "not explained"
 REPLICATION = "synchronous replication"
 PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, OTHER, REPLICATION)
 """The phases of an outage. ``rescheduling`` lasts until a lost pod is ready on another node."""
@@ -33,12 +31,12 @@ PARTS = (DETECTION, ENDPOINTS, BALANCER, PROMOTION, RESCHEDULING, RECONNECTION, 
 
 @dataclass(frozen=True)
 class OutagePart:
-    """One phase of an outage. ``why`` is the evidence for it."""
+    """One phase of an outage."""
 
     name: str
     began: float
     ended: float
-    why: str = ""
+    evidence: str = ""
 
     @property
     def seconds(self) -> float:
@@ -58,8 +56,8 @@ class Outage:
         error: the uncertainty of ``seconds``: the probe interval plus any send delay at the edges.
         failed: how many of the ``sent`` requests failed, timed out or have an unknown outcome.
         flapped: how many requests succeeded during the outage.
-        said: the most frequent error and its count.
-        hidden: unobserved seconds at the end, while the session was blocked by a request that later failed.
+        top_errors: the most frequent errors and their counts.
+        unobserved: unobserved seconds at the end, while the session was blocked by a request that later failed.
     """
 
     first_failure: float
@@ -71,13 +69,13 @@ class Outage:
     sent: int
     flapped: int = 0
     parts: tuple[OutagePart, ...] = ()
-    said: str = ""
-    hidden: float = 0.0
+    top_errors: str = ""
+    unobserved: float = 0.0
 
     @property
     def observed_seconds(self) -> float:
         """The duration without the unobserved end."""
-        return round(self.seconds - self.hidden, 6)
+        return round(self.seconds - self.unobserved, 6)
 
 
 @dataclass(frozen=True)
@@ -91,7 +89,7 @@ class ProbeSeries:
         lateness_p99: the 99th percentile of the send delay.
         latency_p50: the median time from due to success. A skipped request completes with the next one.
         predicted: the outage predicted from the cluster's settings, if any.
-        not_asked: the requests skipped because the session was busy; not included in ``sent``.
+        skipped: the requests skipped because the session was busy; not included in ``sent``.
     """
 
     probe: str
@@ -111,7 +109,7 @@ class ProbeSeries:
     latency_p99: float
     predicted: float | None = None
     predicted_error: float | None = None
-    not_asked: int = 0
+    skipped: int = 0
 
 
 @dataclass(frozen=True)
@@ -123,16 +121,16 @@ class FaultTimes:
     sent: float | None
     acknowledged: float | None
     observed: float | None
-    undone: float | None
-    said: str = ""
+    reverted: float | None
+    message: str = ""
 
 
 @dataclass(frozen=True)
 class Milestone:
-    """A notable event, such as a promotion or a rescheduled pod. ``who`` is its subject."""
+    """A notable event, such as a promotion or a rescheduled pod."""
 
-    what: str
-    who: str
+    kind: str
+    subject: str
     at: float
     after: float
     """Seconds since the preceding fault was sent."""
@@ -146,8 +144,8 @@ class WriteSummary:
         lost: acknowledged rows that are missing everywhere, or on an instance that must have them.
         missing: the number of missing acknowledged rows per instance.
         duplicated: rows that exist more than once.
-        strangers: the number of rows that the probe never tried to write.
-        unknown_done: how many writes with an unknown outcome were committed.
+        unexpected: the number of rows that the probe never tried to write.
+        unknown_committed: how many writes with an unknown outcome were committed.
         two_primaries: evidence that two servers acknowledged writes at the same time, if any.
         unchecked: instances that could not be queried, and ``primary`` if no queried instance has that role.
     """
@@ -159,8 +157,8 @@ class WriteSummary:
     lost: tuple[int, ...] = ()
     missing: tuple[tuple[str, int], ...] = ()
     duplicated: tuple[int, ...] = ()
-    strangers: int = 0
-    unknown_done: int = 0
+    unexpected: int = 0
+    unknown_committed: int = 0
     two_primaries: str = ""
     unchecked: tuple[str, ...] = ()
 
@@ -172,13 +170,13 @@ class PatchSurvival:
     Attributes:
         before: how many were applied before the drill.
         lost: the patches and fields that are no longer applied.
-        said: the error if the check failed.
+        error: why the check failed, if it did.
     """
 
     declared: int
     before: int
     lost: str = ""
-    said: str = ""
+    error: str = ""
 
 
 @dataclass(frozen=True)
@@ -195,7 +193,7 @@ class Verdict:
         hold: the drill's invariants.
         patches: None unless the drill requires ``patches kept``.
         stand_ins: simulated components. Their timing says nothing about the real ones.
-        unsound: whether the run is invalid, even if lost writes determine the outcome.
+        inconclusive: whether the run is invalid, even if lost writes determine the outcome.
     """
 
     run: str
@@ -207,7 +205,7 @@ class Verdict:
     reasons: tuple[str, ...]
     notes: tuple[str, ...]
     faults: tuple[FaultTimes, ...]
-    happened: tuple[Milestone, ...]
+    recoveries: tuple[Milestone, ...]
     series: tuple[ProbeSeries, ...]
     ledgers: tuple[WriteSummary, ...]
     ended: float
@@ -215,12 +213,12 @@ class Verdict:
     hold: tuple[str, ...] = ()
     patches: PatchSurvival | None = None
     stand_ins: tuple[str, ...] = ()
-    unsound: bool = False
+    inconclusive: bool = False
 
     @property
     def is_valid(self) -> bool:
         """Whether the measured outages can be trusted."""
-        return self.outcome != INVALID and not self.unsound
+        return self.outcome != INVALID and not self.inconclusive
 
     @property
     def exit_code(self) -> int:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from drkit.lab.topology import LabContainer, LabTopology
 
 
+AUTHORIZED_KEYS = "/var/lib/lab/authorized_keys"
 K3S_CONFIG = "/etc/rancher/k3s/config.yaml"
 RESOLV_CONF = "/etc/rancher/k3s/resolv.conf"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
@@ -51,7 +52,7 @@ def initial_files(
         case ContainerRole.SERVER | ContainerRole.AGENT:
             k3s_config = k3s_settings(topology, container, credentials.token, credentials.database_password)
             return (
-                ContainerFile("/var/lib/lab/authorized_keys", credentials.node_key + "\n", 0o600),
+                ContainerFile(AUTHORIZED_KEYS, credentials.node_key + "\n", 0o600),
                 ContainerFile(K3S_CONFIG, render_k3s_config(k3s_config), 0o600),
                 ContainerFile(RESOLV_CONF, render_resolv_conf(topology)),
             )
@@ -65,11 +66,8 @@ def initial_files(
             )
         case ContainerRole.BALANCER:
             targets = {node.member: node.address for node in topology.ingress}
-            return (
-                ContainerFile(
-                    haproxy_config.CONFIG_PATH, haproxy_config.render_config(haproxy_config.INGRESS, targets)
-                ),
-            )
+            config = haproxy_config.render_config(haproxy_config.INGRESS, targets)
+            return (ContainerFile(haproxy_config.CONFIG_PATH, config),)
         case ContainerRole.DNS:
             return (
                 ContainerFile("/etc/lab/dnsmasq.conf", dnsmasq.render_dnsmasq_config(topology)),

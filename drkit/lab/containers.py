@@ -32,9 +32,9 @@ from drkit.lab.topology import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    import docker.models.containers
-    import docker.models.networks
     from docker import DockerClient
+    from docker.models.containers import Container
+    from docker.models.networks import Network
 
     from drkit.lab.container_files import ContainerFile
     from drkit.lab.topology import LabContainer
@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 
 SPEC_LABEL = f"{LABEL}.spec"
 DIRECTORY_LABEL = f"{LABEL}.directory"
+HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key.pub"
+RUNNING = "running"
+"""Docker's state of a running container."""
 
 _ROUTES = Path("/proc/net/route")
 _POLL_SECONDS = 0.1
@@ -91,7 +94,7 @@ def find_lab(engine: DockerClient, lab: str) -> LabTopology | None:
     return plan_topology(spec, IPv4Network(network.attrs["IPAM"]["Config"][0]["Subnet"]))
 
 
-def find_network(engine: DockerClient, lab: str) -> docker.models.networks.Network | None:
+def find_network(engine: DockerClient, lab: str) -> Network | None:
     """Return a lab's Docker network, or None."""
     networks = engine.networks.list(names=[docker_name(lab)], filters={"label": f"{LABEL}={lab}"})
     return next((network for network in networks if network.name == docker_name(lab)), None)
@@ -159,7 +162,7 @@ def parse_routes(table: str) -> list[IPv4Network]:
 
 def create_container(
     engine: DockerClient, lab: LabTopology, spec: LabContainer, image: str, extra_capabilities: Iterable[str] = ()
-) -> docker.models.containers.Container:
+) -> Container:
     """Create a container and its volumes without starting it."""
     for name in spec.volumes:
         engine.volumes.create(name, labels=dict(spec.labels))
@@ -189,7 +192,7 @@ def create_container(
     )
 
 
-def get(engine: DockerClient, name: str) -> docker.models.containers.Container | None:
+def get(engine: DockerClient, name: str) -> Container | None:
     """Return a container by name, or None."""
     try:
         return engine.containers.get(name)
@@ -197,14 +200,17 @@ def get(engine: DockerClient, name: str) -> docker.models.containers.Container |
         return None
 
 
+def list_members(engine: DockerClient, lab: str, label: str = LABEL) -> list[Container]:
+    """Return the running and stopped containers whose ``label`` has the value ``lab``."""
+    return list(engine.containers.list(all=True, filters={"label": f"{label}={lab}"}, ignore_removed=True))
+
+
 def container_states(engine: DockerClient, lab: str) -> dict[str, str]:
     """Return the Docker state of each of a lab's containers, by name."""
-    filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab}"}
-    members = engine.containers.list(all=True, filters=filters, ignore_removed=True)
-    return {str(container.name): container.status for container in members}
+    return {str(container.name): container.status for container in list_members(engine, lab)}
 
 
-def write_files(container: docker.models.containers.Container, files: Iterable[ContainerFile]) -> None:
+def write_files(container: Container, files: Iterable[ContainerFile]) -> None:
     """Write files into a running or stopped container."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
@@ -216,7 +222,7 @@ def write_files(container: docker.models.containers.Container, files: Iterable[C
     container.put_archive("/", buffer.getvalue())
 
 
-def upload_file(container: docker.models.containers.Container, path: str, source: Path) -> None:
+def upload_file(container: Container, path: str, source: Path) -> None:
     """Stream a large file into a running or stopped container."""
 
     def blocks() -> Iterator[bytes]:
@@ -232,7 +238,7 @@ def upload_file(container: docker.models.containers.Container, path: str, source
     container.put_archive("/", blocks())
 
 
-def read_file(container: docker.models.containers.Container, path: str) -> str:
+def read_file(container: Container, path: str) -> str:
     """Return the text of a file in a container.
 
     Raises:
@@ -279,14 +285,11 @@ def wait_until(
 def remove_all(engine: DockerClient, lab: str, label: str = LABEL) -> int:
     """Remove a lab's containers, networks and volumes, and return their number."""
     filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
-    containers = engine.containers.list(all=True, filters=filters, ignore_removed=True)
+    containers = list_members(engine, lab, label)
     for container in containers:
         with _ignore_concurrent_removal():
             container.remove(force=True, v=True)
-    message = "cannot remove the lab's containers"
-    wait_until(
-        message, lambda: not engine.containers.list(all=True, filters=filters, ignore_removed=True), _REMOVAL_SECONDS
-    )
+    wait_until("cannot remove the lab's containers", lambda: not list_members(engine, lab, label), _REMOVAL_SECONDS)
     networks = engine.networks.list(filters=filters)
     for network in networks:
         with _ignore_concurrent_removal():

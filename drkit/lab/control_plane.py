@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import secrets
 import time
 from contextlib import ExitStack, contextmanager
@@ -24,6 +23,7 @@ from drkit.cluster.kube.transport import HttpTransport
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, KubeUnreachable
+from drkit.common.state import write_durably
 from drkit.lab import packages
 from drkit.lab.ports import free_port
 
@@ -131,7 +131,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
         stack.callback(processes.stop)
         processes.start("etcd")
         processes.start(_API)
-        _wait_for_file(directory / "tls/apiserver.crt", processes)
+        _wait_for_file(directory / _CERTIFICATE, processes)
         authority = (directory / _CERTIFICATE).read_bytes()
         access = ApiAccess(f"https://127.0.0.1:{ports[2]}", authority, "", KubeCredentials(token=token))
         _write_kubeconfig(directory, access.server, authority, token)
@@ -145,32 +145,25 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
 def _write_credentials(directory: Path) -> str:
     """Write the token file and the service account key, and return the administrator's token."""
     token = secrets.token_urlsafe(24)
-    _write_private(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n'.encode())
+    write_durably(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n')
     key = rsa.generate_private_key(65537, 2048)
     pem, private = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    _write_private(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()))
+    write_durably(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()).decode())
     return token
 
 
 def _write_kubeconfig(directory: Path, server: str, authority: bytes, token: str) -> None:
     """Write a kubeconfig with embedded credentials, as k3s does."""
-    named = {"name": "lab"}
     cluster = {"server": server, "certificate-authority-data": base64.b64encode(authority).decode()}
     kubeconfig = {
         "apiVersion": "v1",
         "kind": "Config",
-        "clusters": [{**named, "cluster": cluster}],
-        "users": [{**named, "user": {"token": token}}],
-        "contexts": [{**named, "context": {"cluster": "lab", "user": "lab"}}],
+        "clusters": [{"name": "lab", "cluster": cluster}],
+        "users": [{"name": "lab", "user": {"token": token}}],
+        "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": "lab"}}],
         "current-context": "lab",
     }
-    _write_private(directory / "kubeconfig", json.dumps(kubeconfig).encode())
-
-
-def _write_private(path: Path, content: bytes) -> None:
-    handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(handle, "wb") as file:
-        file.write(content)
+    write_durably(directory / "kubeconfig", json.dumps(kubeconfig))
 
 
 def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, list[str]]:

@@ -23,7 +23,7 @@ HOSTS_DIRECTORY = "/etc/lab/hosts"
 RECORDS_FILE = f"{HOSTS_DIRECTORY}/records"
 """Records added after the lab was created. The containers' own names are in a separate file."""
 _STATE_PREFIX = "# drkit: "
-"""Marks the comment that stores the ``LabDnsState`` as JSON."""
+"""Marks the comment in which a configuration file stores its state as JSON."""
 
 TTL_SECONDS = 10
 """Short, so that a rehearsed move to another load balancer is seen within seconds."""

@@ -13,8 +13,8 @@ from drkit.common.errors import DrkitError, PreflightFailed
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
 
 LABEL = "dev.drkit.lab"
@@ -84,7 +84,7 @@ def _parse_version(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split("."))
 
 
-def exec_in(container: docker.models.containers.Container, *argv: str) -> tuple[int | None, str]:
+def exec_in(container: Container, *argv: str) -> tuple[int | None, str]:
     """Run a command in a container. Return its exit code and stdout, plus stderr if it failed.
 
     docker-py's ``exec_run`` hijacks the socket and drops data that was already buffered, which truncates about one

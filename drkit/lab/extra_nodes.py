@@ -1,6 +1,7 @@
-"""Nodes added to a running lab, for example as restore targets. k3s is not started on them.
+"""Changes to a running lab: extra nodes, their power, load balancers and DNS records.
 
-They carry the lab's label, so ``drkit lab down`` removes them too.
+Extra nodes serve as restore targets, so k3s is not started on them. They carry the lab's label, and ``drkit lab down``
+removes them too.
 """
 
 from __future__ import annotations
@@ -13,24 +14,21 @@ from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import exclusive_lock
 from drkit.lab import container_files, containers
 from drkit.lab.container_files import ContainerFile
-from drkit.lab.containers import check_inotify
-from drkit.lab.docker_engine import LABEL
+from drkit.lab.containers import HOST_KEY, RUNNING, check_inotify
 from drkit.lab.image_build import ensure_lab_node, k3s_capabilities
-from drkit.lab.lifecycle import HOST_KEY, RUNNING
 from drkit.lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, docker_name, extra_container
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from contextlib import AbstractContextManager
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
     from drkit.lab.topology import LabTopology
 
 
-AUTHORIZED_KEYS = "/var/lib/lab/authorized_keys"
 _BOOT_SECONDS = 120.0
 _LOCK_SECONDS = 300.0
 _thread_lock = threading.Lock()
@@ -68,14 +66,12 @@ def require_lab(engine: DockerClient, name: str) -> LabTopology:
     return lab
 
 
-def find_member(engine: DockerClient, lab: LabTopology, member: str) -> docker.models.containers.Container | None:
+def find_member(engine: DockerClient, lab: LabTopology, member: str) -> Container | None:
     """Return a container by its name within the lab, or None."""
     return containers.get(engine, docker_name(lab.spec.name, member))
 
 
-def create_node(
-    engine: DockerClient, lab: LabTopology, node: ExtraNode, reporter: Reporter
-) -> docker.models.containers.Container:
+def create_node(engine: DockerClient, lab: LabTopology, node: ExtraNode, reporter: Reporter) -> Container:
     """Create a node without starting it.
 
     Raises:
@@ -93,10 +89,10 @@ def create_node(
     return container
 
 
-def provision_node(container: docker.models.containers.Container, lab: LabTopology, node: ExtraNode) -> None:
+def provision_node(container: Container, lab: LabTopology, node: ExtraNode) -> None:
     """Write a node's SSH keys and resolver configuration before its first start."""
     files = [
-        ContainerFile(AUTHORIZED_KEYS, "".join(f"{key}\n" for key in node.authorized_keys), 0o600),
+        ContainerFile(container_files.AUTHORIZED_KEYS, "".join(f"{key}\n" for key in node.authorized_keys), 0o600),
         ContainerFile(container_files.RESOLV_CONF, container_files.render_resolv_conf(lab)),
     ]
     if node.host_key is not None:
@@ -135,8 +131,7 @@ def find_free_address(engine: DockerClient, lab: LabTopology, *reserved: str) ->
     Raises:
         DrkitError: the lab has no free address.
     """
-    filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={lab.spec.name}"}
-    members = engine.containers.list(all=True, filters=filters, ignore_removed=True)
+    members = containers.list_members(engine, lab.spec.name)
     used = {container_address(container, lab) for container in members} | set(reserved)
     for number in SPARE_OCTETS:
         if str(lab.subnet[number]) not in used:
@@ -144,27 +139,27 @@ def find_free_address(engine: DockerClient, lab: LabTopology, *reserved: str) ->
     raise DrkitError(f"the lab {lab.spec.name} has no address left", "remove unused nodes")
 
 
-def container_address(container: docker.models.containers.Container, lab: LabTopology) -> str:
+def container_address(container: Container, lab: LabTopology) -> str:
     """Return a container's assigned address, even if it is stopped."""
     network = container.attrs["NetworkSettings"]["Networks"].get(lab.network) or {}
     return str((network.get("IPAMConfig") or {}).get("IPv4Address") or "")
 
 
-def power_on(container: docker.models.containers.Container) -> None:
+def power_on(container: Container) -> None:
     """Start a container unless it is running."""
     container.reload()
     if container.status != RUNNING:
         container.start()
 
 
-def cut_power(container: docker.models.containers.Container) -> None:
+def cut_power(container: Container) -> None:
     """Kill a container to simulate a power cut. Its volumes are kept."""
     container.reload()
     if container.status == RUNNING:
         container.kill()
 
 
-def wait_for_ssh(container: docker.models.containers.Container, address: str) -> str:
+def wait_for_ssh(container: Container, address: str) -> str:
     """Wait until a node accepts SSH connections, and return its host key.
 
     Raises:

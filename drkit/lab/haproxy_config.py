@@ -1,7 +1,8 @@
-"""An HAProxy configuration that checks its targets the way a Hetzner load balancer does.
+"""The configuration files of the lab's load balancer (HAProxy) and DNS server (dnsmasq).
 
-Hetzner's API requires an ``interval`` of at least 3 s and a ``timeout`` between 1 s and the interval. A target is
-removed after ``retries`` consecutive failed checks and restored after as many successful ones.
+HAProxy checks its targets the way a Hetzner load balancer does. Hetzner's API requires an ``interval`` of at least 3 s
+and a ``timeout`` between 1 s and the interval. A target is removed after ``retries`` consecutive failed checks and
+restored after as many successful ones.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ ADMIN_SOCKET = "/run/haproxy.sock"
 
 CONFIG_PATH = "/etc/haproxy/haproxy.cfg"
 _STATE_PREFIX = "# drkit: "
-"""Marks the comment that stores the ``HaproxyState`` as JSON."""
+"""Marks the comment in which a configuration file stores its state as JSON."""
 
 STATS_HEADER = "# pxname,"
 """The start of HAProxy's response to ``show stat``."""
@@ -55,14 +56,14 @@ class HaproxyService:
 
     Attributes:
         proxy: whether to use the PROXY protocol.
-        checked: the health check port, or 0 for the destination port.
+        check_port: the health check port, or 0 for the destination port.
     """
 
     listen: int
     destination: int
     check: HaproxyCheck = HaproxyCheck()
     proxy: bool = False
-    checked: int = 0
+    check_port: int = 0
 
 
 INGRESS = (HaproxyService(80, 80), HaproxyService(443, 443))
@@ -87,7 +88,7 @@ def render_config(
     targets: Mapping[str, str],
     before: Mapping[str, Mapping[str, str]] | None = None,
 ) -> str:
-    """Return HAProxy's configuration file, which ``parse_config`` can read back."""
+    """Return HAProxy's configuration file, which ``parse_haproxy_config`` can read back."""
     state = asdict(HaproxyState(tuple(services), dict(targets), dict(before or {})))
     lines = [
         "# drkit lab: a stand-in for a Hetzner load balancer",
@@ -105,7 +106,7 @@ def render_config(
     ]
     for service in services:
         check = service.check
-        options = f" port {service.checked}" if service.checked else ""
+        options = f" port {service.check_port}" if service.check_port else ""
         options += " send-proxy-v2" if service.proxy else ""
         lines += [
             f"listen port-{service.listen}",
@@ -125,7 +126,7 @@ def parse_config(text: str) -> HaproxyState:
     """Return the state stored in a configuration file.
 
     Raises:
-        DrkitError: the file was not written by ``render_config``.
+        DrkitError: the file was not written by ``render_haproxy_config``.
     """
     comment = next((line for line in text.splitlines() if line.startswith(_STATE_PREFIX)), None)
     if comment is None:

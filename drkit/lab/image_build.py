@@ -14,7 +14,7 @@ import threading
 from concurrent.futures import Future, as_completed
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 from docker.errors import APIError, ContainerError, DockerException, ImageNotFound
 
@@ -33,10 +33,10 @@ from drkit.lab.image_recipes import (
     read_recipe,
 )
 from drkit.lab.k3s import real_k3s, standin_build
-from drkit.lab.packages import debian_mirror
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
     from docker import DockerClient
 
@@ -126,7 +126,7 @@ def image_exists(engine: DockerClient, tag: str) -> bool:
     return True
 
 
-def _lock_image(name: str, reporter: Reporter) -> Any:
+def _lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
     return exclusive_lock(
         f"lab-image-{name}",
         f"building the lab's image {name}",
@@ -185,7 +185,7 @@ def _debootstrap(engine: DockerClient, reporter: Reporter) -> None:
             "--variant=minbase",
             DEBIAN_SUITE,
             str(root),
-            *filter(None, [debian_mirror()]),
+            *filter(None, [packages.debian_mirror()]),
         ]
         result = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
         if result.status != 0:
@@ -287,7 +287,7 @@ def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:
     def write_files(root: Path) -> None:
         real_k3s.write_node_files(k3s, standin_build.UNITS, root)
 
-    return ImageLayer("given-k3s-node", base, real_k3s.files_digest(k3s, standin_build.UNITS), write_files)
+    return ImageLayer("custom-k3s-node", base, real_k3s.files_digest(k3s, standin_build.UNITS), write_files)
 
 
 def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:

@@ -64,9 +64,7 @@ class ImageRecipe:
         buffer = io.BytesIO()
         with tarfile.open(fileobj=buffer, mode="w") as archive:
             for file in sorted(self.files, key=lambda file: file.name):
-                entry = tarfile.TarInfo(file.name)
-                entry.size, entry.mode = len(file.content), 0o644
-                archive.addfile(entry, io.BytesIO(file.content))
+                _add_file(archive, file.name, file.content, 0o644)
         return buffer.getvalue()
 
 
@@ -86,11 +84,8 @@ class ImageLayer:
 
     @property
     def tag(self) -> str:
-        return f"{REPOSITORY}/{self.name}:{_short_hash(f'{self.base} {self.digest}')}"
-
-
-def _short_hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:_HASH_DIGITS]
+        digest = hashlib.sha256(f"{self.base} {self.digest}".encode()).hexdigest()
+        return f"{REPOSITORY}/{self.name}:{digest[:_HASH_DIGITS]}"
 
 
 def read_recipe(name: str, base: str = BASE_IMAGE) -> ImageRecipe:

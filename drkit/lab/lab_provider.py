@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from docker.errors import DockerException
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.lab import containers, docker_engine, extra_nodes, traffic_routing
-from drkit.lab.containers import check_inotify
+from drkit.lab.containers import RUNNING, check_inotify
 from drkit.lab.docker_engine import LABEL
-from drkit.lab.lifecycle import RUNNING
 from drkit.lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, docker_name
 from drkit.providers import naming
 from drkit.providers.desired_resources import AGENT, SERVER
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
     from datetime import datetime
 
-    import docker.models.containers
     from docker import DockerClient
     from docker.models.containers import Container
 
@@ -47,11 +45,11 @@ if TYPE_CHECKING:
     from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.power_control import ProviderRevert
 
-    Machine = docker.models.containers.Container
+    _TargetUpdate = Callable[[Mapping[str, str]], Mapping[str, str]]
 
 
 RESTORE_LABEL = f"{LABEL}.restore"
-"""Label on each container that a restore created, with the lab's name and the restore's id."""
+"""Label on each container that a restore created, with the lab's name and the restore's ID."""
 
 
 class LabProvider:
@@ -66,7 +64,7 @@ class LabProvider:
         self._engine, self._name, self._reporter = engine, lab, reporter
 
     def check(self, desired: DesiredResources) -> tuple[str, ...]:
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             problems = []
             for server in desired.servers:
                 existing = extra_nodes.find_member(self._engine, lab, server.name)
@@ -78,11 +76,9 @@ class LabProvider:
                     problems.append(
                         f"{server.name}: a container with this name exists and was not created by this restore"
                     )
-            if desired.balancer is not None and desired.balancer.name != lab.first(ContainerRole.BALANCER).member:
-                problems.append(
-                    f"load balancer {desired.balancer.name}: the lab only "
-                    f"has {lab.first(ContainerRole.BALANCER).member}"
-                )
+            balancer = lab.first(ContainerRole.BALANCER).member
+            if desired.balancer is not None and desired.balancer.name != balancer:
+                problems.append(f"load balancer {desired.balancer.name}: the lab only has {balancer}")
             if problems:
                 raise PreflightFailed("\n".join([f"lab {self._name}:", *problems]), "see clusters in drkit.yaml")
             counts = {role: sum(server.role == role for server in desired.servers) for role in (SERVER, AGENT)}
@@ -91,17 +87,17 @@ class LabProvider:
 
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         """Adopt the lab's network. A lab has no firewall."""
-        with self._lab() as lab:
-            return tuple(ResourceResult("network", lab.network, ADOPTED) for _ in desired.servers[:1])
+        with _open_lab(self._engine, self._name) as lab:
+            return (ResourceResult("network", lab.network, ADOPTED),) if desired.servers else ()
 
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
         spec = desired.server(name)
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             container = extra_nodes.find_member(self._engine, lab, name)
             if container is not None and not self._is_created_by(container, desired.restore_id):
                 self._retire(lab, container, desired)
                 container = None
-            machine_spec = extra_nodes.ExtraNode(
+            node = extra_nodes.ExtraNode(
                 member=name,
                 volume_id=naming.short_id(desired.restore_id),
                 authorized_keys=tuple(ssh_key.public_key for ssh_key in desired.keys),
@@ -112,11 +108,10 @@ class LabProvider:
                 },
             )
             if container is None:
-                container = extra_nodes.create_node(self._engine, lab, machine_spec, self._reporter)
+                container = extra_nodes.create_node(self._engine, lab, node, self._reporter)
             elif container.status != RUNNING:
-                extra_nodes.provision_node(
-                    container, lab, machine_spec
-                )  # an earlier run may have stopped before this step
+                # An earlier run may have stopped before this step.
+                extra_nodes.provision_node(container, lab, node)
             extra_nodes.power_on(container)
             container.reload()
             address = extra_nodes.container_address(container, lab)
@@ -130,30 +125,24 @@ class LabProvider:
         return replace(server, host_keys=host_keys, has_bootstrap_key=False)
 
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
-        with self._lab() as lab:
-            created = (
-                container for container in self._members(lab) if self._is_created_by(container, desired.restore_id)
-            )
+        with _open_lab(self._engine, self._name) as lab:
+            created = self._created_by(desired.restore_id)
             return frozenset(filter(None, (extra_nodes.container_address(container, lab) for container in created)))
 
     def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             return {
-                str(machine.labels[MEMBER_LABEL]): frozenset({extra_nodes.container_address(machine, lab)})
-                for machine in self._members(lab)
-                if self._is_created_by(machine, restore_id) and machine.status == RUNNING
+                str(container.labels[MEMBER_LABEL]): frozenset({extra_nodes.container_address(container, lab)})
+                for container in self._created_by(restore_id)
+                if container.status == RUNNING
             }
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        with self._lab() as lab:
-            existing = self._old_containers(lab, desired)
-            addresses = {
-                name: frozenset({extra_nodes.container_address(container, lab)}) for name, container in existing.items()
-            }
-            statuses = {
-                name: OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses[name])
-                for name, container in existing.items()
-            }
+        with _open_lab(self._engine, self._name) as lab:
+            statuses = {}
+            for name, container in self._old_containers(lab, desired).items():
+                addresses = frozenset({extra_nodes.container_address(container, lab)})
+                statuses[name] = OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses)
             return tuple(
                 statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
             )
@@ -162,7 +151,7 @@ class LabProvider:
         """Do nothing: this provider has no volumes."""
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             old_containers = self._old_containers(lab, desired).values()
             addresses = {extra_nodes.container_address(container, lab) for container in old_containers}
             if desired.balancer is not None:
@@ -178,7 +167,7 @@ class LabProvider:
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
         if desired.balancer is None:
             return None
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             targets = {name: self._address(lab, desired, name) for name in desired.balancer.targets}
             self._update_targets(lab, desired.restore_id, lambda _: targets)
             address = lab.first(ContainerRole.BALANCER).address
@@ -187,17 +176,17 @@ class LabProvider:
     def target_health(self, desired: DesiredResources) -> tuple[TargetHealth, ...]:
         if desired.balancer is None:
             return ()
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             return read_target_health(self._container(lab, ContainerRole.BALANCER), desired.balancer.targets)
 
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
         _require_a_record(name, kind)
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             return _find_record(traffic_routing.read_dns(self._container(lab, ContainerRole.DNS)), name, kind)
 
     def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
         _require_a_record(record.name, record.kind)
-        with self._lab() as lab, traffic_routing.lock_routing(self._name):
+        with _open_lab(self._engine, self._name) as lab, traffic_routing.lock_routing(self._name):
             container = self._container(lab, ContainerRole.DNS)
             current = traffic_routing.read_dns(container)
             originals = dict(current.before.get(restore_id, {}))
@@ -221,35 +210,30 @@ class LabProvider:
 
     def destroy(self, restore_id: str) -> tuple[ResourceResult, ...]:
         """Revert the restore. Fenced nodes stay off: the user decides which cluster runs."""
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             results = [*self._revert_records(lab, restore_id), *self._revert_targets(lab, restore_id)]
-            filters: dict[str, Any] = {"label": f"{RESTORE_LABEL}={self._label_value(restore_id)}"}
-            created = self._engine.containers.list(all=True, filters=filters, ignore_removed=True)
+            created = self._created_by(restore_id)
             results += [ResourceResult("server", str(container.labels[MEMBER_LABEL]), REMOVED) for container in created]
             containers.remove_all(self._engine, self._label_value(restore_id), RESTORE_LABEL)
             return (*results, *self._revert_names(lab, restore_id))
 
     def expired_rehearsals(self, now: datetime) -> tuple[str, ...]:
-        with self._lab() as lab:
+        with _open_lab(self._engine, self._name) as lab:
             return naming.expired_restore_ids((container.labels for container in self._members(lab)), now)
 
-    @contextmanager
-    def _lab(self) -> Iterator[LabTopology]:
-        try:
-            yield extra_nodes.require_lab(self._engine, self._name)
-        except DockerException as error:
-            raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
+    def _created_by(self, restore_id: str) -> list[Container]:
+        return containers.list_members(self._engine, self._label_value(restore_id), RESTORE_LABEL)
 
     def _label_value(self, restore_id: str) -> str:
         return f"{self._name}/{restore_id}"
 
-    def _is_created_by(self, container: Machine, restore_id: str) -> bool:
+    def _is_created_by(self, container: Container, restore_id: str) -> bool:
         return bool(container.labels.get(RESTORE_LABEL) == self._label_value(restore_id))
 
-    def _container(self, lab: LabTopology, role: ContainerRole) -> Machine:
+    def _container(self, lab: LabTopology, role: ContainerRole) -> Container:
         return self._engine.containers.get(lab.first(role).name)
 
-    def _retire(self, lab: LabTopology, container: Machine, desired: DesiredResources) -> None:
+    def _retire(self, lab: LabTopology, container: Container, desired: DesiredResources) -> None:
         member = str(container.labels[MEMBER_LABEL])
         if not desired.replace or member not in {server.name for server in desired.old_servers}:
             raise ProviderFailed(
@@ -260,7 +244,7 @@ class LabProvider:
         extra_nodes.cut_power(container)
         container.rename(docker_name(lab.spec.name, naming.retired_name(member, desired.restore_id)))
 
-    def _old_containers(self, lab: LabTopology, desired: DesiredResources) -> dict[str, Machine]:
+    def _old_containers(self, lab: LabTopology, desired: DesiredResources) -> dict[str, Container]:
         """Return the old cluster's remaining containers by name."""
         names = {server.name for server in desired.old_servers}
         others = (
@@ -268,9 +252,8 @@ class LabProvider:
         )
         return {name: container for container in others if (name := str(container.labels[MEMBER_LABEL])) in names}
 
-    def _members(self, lab: LabTopology) -> list[Machine]:
-        filters: dict[str, Any] = {"label": f"{LABEL}={lab.spec.name}"}
-        return list(self._engine.containers.list(all=True, filters=filters, ignore_removed=True))
+    def _members(self, lab: LabTopology) -> list[Container]:
+        return containers.list_members(self._engine, lab.spec.name)
 
     def _revert_names(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
         for container in self._members(lab):
@@ -285,7 +268,7 @@ class LabProvider:
             raise ProviderFailed(f"server {name} not found", "use --resume to create it")
         return extra_nodes.container_address(container, lab)
 
-    def _update_targets(self, lab: LabTopology, restore_id: str, update: Any) -> None:
+    def _update_targets(self, lab: LabTopology, restore_id: str, update: _TargetUpdate) -> None:
         """Change the load balancer's targets, and record the original ones in its configuration."""
         with traffic_routing.lock_routing(self._name):
             container = self._container(lab, ContainerRole.BALANCER)
@@ -325,25 +308,34 @@ class LabProvider:
                 yield ResourceResult("record", name, REMOVED if original is None else REVERTED)
 
 
+@contextmanager
+def _open_lab(engine: DockerClient, name: str) -> Iterator[LabTopology]:
+    """Yield a lab's topology, and turn Docker errors inside the context into ``ProviderFailed``."""
+    try:
+        yield extra_nodes.require_lab(engine, name)
+    except DockerException as error:
+        raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
+
+
 def _require_a_record(name: str, kind: str) -> None:
     if kind != "A":
         raise PreflightFailed(f"{name} {kind}: the lab's DNS supports only IPv4 addresses", "use an A record")
 
 
-def _find_record(answers: LabDnsState, name: str, kind: str) -> DnsRecordSet | None:
-    values = answers.records.get(name)
-    return None if values is None else DnsRecordSet(name, kind, tuple(values), answers.ttls.get(name))
+def _find_record(state: LabDnsState, name: str, kind: str) -> DnsRecordSet | None:
+    values = state.records.get(name)
+    return None if values is None else DnsRecordSet(name, kind, tuple(values), state.ttls.get(name))
 
 
 def read_target_health(balancer: Container, names: Collection[str]) -> tuple[TargetHealth, ...]:
     """Return the health of the named targets of a lab's load balancer."""
     statuses = {True: HEALTHY, False: UNHEALTHY, None: UNKNOWN}
-    setting, checks = traffic_routing.read_balancer_and_health(balancer)
+    state, checks = traffic_routing.read_balancer_and_health(balancer)
     return tuple(
         TargetHealth(name, service.listen, statuses[checks.get((name, service.listen))])
-        for name in setting.targets
+        for name in state.targets
         if name in names
-        for service in setting.services
+        for service in state.services
     )
 
 
@@ -356,37 +348,37 @@ class LabPower:
         self._engine, self._lab = engine, lab
 
     def has_server(self, server: str) -> bool:
-        with self._topology() as lab:
+        with _open_lab(self._engine, self._lab) as lab:
             return extra_nodes.find_member(self._engine, lab, server) is not None
 
     def addresses(self, server: str) -> frozenset[str]:
-        with self._topology() as lab:
-            return frozenset({extra_nodes.container_address(self._machine(lab, server), lab)})
+        with _open_lab(self._engine, self._lab) as lab:
+            return frozenset({extra_nodes.container_address(self._server_container(lab, server), lab)})
 
     def is_off(self, server: str) -> bool:
-        with self._topology() as lab:
-            return bool(self._machine(lab, server).status != RUNNING)
+        with _open_lab(self._engine, self._lab) as lab:
+            return bool(self._server_container(lab, server).status != RUNNING)
 
     def power_off(self, server: str) -> None:
-        with self._topology() as lab:
-            extra_nodes.cut_power(self._machine(lab, server))
+        with _open_lab(self._engine, self._lab) as lab:
+            extra_nodes.cut_power(self._server_container(lab, server))
 
     def power_on(self, server: str) -> bool:
-        with self._topology() as lab:
-            container = self._machine(lab, server)
+        with _open_lab(self._engine, self._lab) as lab:
+            container = self._server_container(lab, server)
             was_off = bool(container.status != RUNNING)
             if was_off:
                 extra_nodes.power_on(container)
             return was_off
 
     def reset(self, server: str) -> None:
-        with self._topology() as lab:
-            container = self._machine(lab, server)
+        with _open_lab(self._engine, self._lab) as lab:
+            container = self._server_container(lab, server)
             extra_nodes.cut_power(container)
             extra_nodes.power_on(container)
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
-        with self._topology() as lab:
+        with _open_lab(self._engine, self._lab) as lab:
             address = traffic_routing.read_balancer(self._balancer(lab)).targets.get(server)
             balancer = lab.first(ContainerRole.BALANCER).member
             return () if address is None else (BalancerAttachment(balancer, {"name": server, "address": address}),)
@@ -402,7 +394,7 @@ class LabPower:
         )
 
     def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
-        with self._topology() as lab:
+        with _open_lab(self._engine, self._lab) as lab:
             return read_target_health(self._balancer(lab), wanted)
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:  # noqa: ARG002 - the engine is local
@@ -411,14 +403,7 @@ class LabPower:
     def spec(self) -> PowerControlSpec:
         return PowerControlSpec("lab", {"lab": self._lab})
 
-    @contextmanager
-    def _topology(self) -> Iterator[LabTopology]:
-        try:
-            yield extra_nodes.require_lab(self._engine, self._lab)
-        except DockerException as error:
-            raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
-
-    def _machine(self, lab: LabTopology, server: str) -> Container:
+    def _server_container(self, lab: LabTopology, server: str) -> Container:
         container = extra_nodes.find_member(self._engine, lab, server)
         if container is None:
             raise ProviderFailed(f"the lab {self._lab} has no machine {server}")
@@ -427,8 +412,8 @@ class LabPower:
     def _balancer(self, lab: LabTopology) -> Container:
         return self._engine.containers.get(lab.first(ContainerRole.BALANCER).name)
 
-    def _update_targets(self, update: Callable[[Mapping[str, str]], dict[str, Any]]) -> None:
-        with self._topology() as lab, traffic_routing.lock_routing(self._lab):
+    def _update_targets(self, update: _TargetUpdate) -> None:
+        with _open_lab(self._engine, self._lab) as lab, traffic_routing.lock_routing(self._lab):
             container = self._balancer(lab)
             current = traffic_routing.read_balancer(container)
             desired = replace(current, targets=update(current.targets))

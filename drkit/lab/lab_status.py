@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import PreflightFailed
 from drkit.lab import containers, docker_engine, haproxy_config
+from drkit.lab.containers import RUNNING
 from drkit.lab.k3s.real_k3s import is_stand_in, parse_version_line
-from drkit.lab.lifecycle import RUNNING, list_ready_nodes
+from drkit.lab.lifecycle import list_ready_nodes
 from drkit.lab.local_files import APPEND_KEY, FULL_KEY, NODE_KEY, locate_lab_files
 from drkit.lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT
 from drkit.lab.topology import BOX_PORT, ContainerRole

@@ -19,9 +19,8 @@ from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
 from drkit.common.state import exclusive_lock, write_durably
 from drkit.lab import container_files, containers, docker_engine, haproxy_config, releases
-from drkit.lab import topology as topologies
 from drkit.lab.container_files import LabCredentials, initial_files
-from drkit.lab.containers import check_inotify
+from drkit.lab.containers import HOST_KEY, RUNNING, check_inotify
 from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
 from drkit.lab.image_recipes import read_recipe
 from drkit.lab.k3s import standin_build
@@ -35,7 +34,7 @@ from drkit.lab.local_files import (
     locate_lab_files,
     render_drkit_yaml,
 )
-from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole
+from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
 from drkit.lab.workload import pod_images
 from drkit.lab.workload.deploy import deploy_workload
 from drkit.vault.borg_command import vault_identity
@@ -43,8 +42,8 @@ from drkit.vault.borg_command import vault_identity
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
     from drkit.lab.k3s.real_k3s import CustomK3s
@@ -55,14 +54,10 @@ LOCK_TIMEOUT_SECONDS = 1800.0
 
 NEXT_RELEASE = "2"
 _BOOT_SECONDS = 120.0
-HOST_KEY = "/var/lib/lab/ssh_host_ed25519_key.pub"
-
 _READY_SECONDS = 300.0
 _DNS_SECONDS = 180.0
 _MAX_RESTARTS = 2
 _KUBELET_PORT = 10250
-RUNNING = "running"
-"""Docker's state of a running container."""
 
 
 @contextmanager
@@ -190,7 +185,7 @@ def _ensure_images(
         if workload:
             pod_images.ensure_all(engine, reporter)
 
-    concurrently(ensure_workload, *(partial(ensure_one, name) for name in topologies.required_recipes(spec)))
+    concurrently(ensure_workload, *(partial(ensure_one, name) for name in required_recipes(spec)))
     return tags
 
 
@@ -237,7 +232,7 @@ def _read_credentials(lab_files: LabFiles) -> LabCredentials:
 
 def _start_container(engine: DockerClient, lab: LabTopology, spec: LabContainer, credentials: LabCredentials) -> None:
     container = engine.containers.get(spec.name)
-    if container.status != "running":
+    if container.status != RUNNING:
         # Always write the files: an interrupted run may have copied only some.
         containers.write_files(container, initial_files(lab, spec, credentials))
         container.start()
@@ -260,17 +255,16 @@ def _wait_for_boot(engine: DockerClient, spec: LabContainer) -> str:
     return f"{host} {key[0]} {key[1]}\n"
 
 
-def _is_healthy(container: docker.models.containers.Container, spec: LabContainer) -> bool:
+def _is_healthy(container: Container, spec: LabContainer) -> bool:
     container.reload()
-    if container.status != "running":
+    if container.status != RUNNING:
         raise DrkitError(f"{spec.member} has exited\n{_container_log_tail(container)}")
     match spec.role:
         case ContainerRole.SERVER | ContainerRole.AGENT:
             # These states mean that systemd has reached basic.target. k3s may take longer.
             state = docker_engine.exec_in(container, "systemctl", "is-system-running")[1].strip()
-            return state in {"starting", "running", "degraded"} and containers.is_listening(
-                spec.address, SSH_PORT, b"SSH-"
-            )
+            booted = state in {"starting", "running", "degraded"}
+            return booted and containers.is_listening(spec.address, SSH_PORT, b"SSH-")
         case ContainerRole.BOX:
             return containers.is_listening(spec.address, BOX_PORT, b"SSH-")
         case ContainerRole.BALANCER:
@@ -281,7 +275,7 @@ def _is_healthy(container: docker.models.containers.Container, spec: LabContaine
             return containers.is_listening(spec.address, DATABASE_PORT)
 
 
-def _container_log_tail(container: docker.models.containers.Container) -> str:
+def _container_log_tail(container: Container) -> str:
     return process.tail(container.logs(tail=process.TAIL_LINES).decode(errors="replace"))
 
 
@@ -305,9 +299,7 @@ def start_k3s(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter:
     )
 
 
-def _start_nodes(
-    engine: DockerClient, server: docker.models.containers.Container, nodes: Sequence[LabContainer], *, fail_fast: bool
-) -> None:
+def _start_nodes(engine: DockerClient, server: Container, nodes: Sequence[LabContainer], *, fail_fast: bool) -> None:
     names = {node.member for node in nodes}
 
     def are_ready() -> bool:
@@ -346,7 +338,7 @@ def _k3s_log_tail(engine: DockerClient, node: LabContainer) -> str:
     return process.tail(docker_engine.exec_in(engine.containers.get(node.name), *argv)[1])
 
 
-def _wait_for_dns(server: docker.models.containers.Container) -> None:
+def _wait_for_dns(server: Container) -> None:
     """Verify that pods run: nodes also become Ready if they cannot pull images or create containers."""
     available = ("wait", "-n", "kube-system", "deployment/coredns", "--for=condition=Available", "--timeout=5s")
     containers.wait_until(
@@ -365,7 +357,7 @@ def _enable_k3s(engine: DockerClient, node: LabContainer) -> None:
     )
 
 
-def _kubectl(server: docker.models.containers.Container, *arguments: str) -> tuple[int | None, str]:
+def _kubectl(server: Container, *arguments: str) -> tuple[int | None, str]:
     return docker_engine.exec_in(server, "k3s", "kubectl", *arguments)
 
 
@@ -380,9 +372,7 @@ def list_ready_nodes(engine: DockerClient, lab: LabTopology) -> list[str]:
     return []
 
 
-def _ready_nodes(
-    engine: DockerClient, server: docker.models.containers.Container, nodes: Iterable[LabContainer]
-) -> list[str]:
+def _ready_nodes(engine: DockerClient, server: Container, nodes: Iterable[LabContainer]) -> list[str]:
     status, output = _kubectl(server, "get", "nodes", "-o", "json", "--request-timeout=5s")
     if status != 0:
         return []
@@ -398,13 +388,8 @@ def _k3s_start_time(engine: DockerClient, node: LabContainer) -> float:
     container = containers.get(engine, node.name)
     if container is None or container.status != RUNNING:
         return math.inf
-    show = (
-        "systemctl",
-        "show",
-        "--property=MainPID,ExecMainStartTimestamp",
-        "--timestamp=unix",
-        container_files.k3s_unit(node),
-    )
+    unit = container_files.k3s_unit(node)
+    show = ("systemctl", "show", "--property=MainPID,ExecMainStartTimestamp", "--timestamp=unix", unit)
     return parse_start_time(docker_engine.exec_in(container, *show)[1])
 
 

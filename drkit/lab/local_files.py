@@ -1,4 +1,4 @@
-"""A lab's files on the host: keys, secrets and a ready-to-use ``drkit.yaml``."""
+"""The files generated for a lab: keys, secrets and ``drkit.yaml`` on the host, and each container's configuration."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ import shutil
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit.common import process
-from drkit.common.errors import DrkitError
 from drkit.common.state import state_dir, write_durably
 from drkit.lab.image_recipes import POSTGRES, read_recipe
-from drkit.lab.storage_box_server import BACKUP_ACCOUNT, BORG
+from drkit.lab.storage_box_server import BACKUP_ACCOUNT, BORG, generate_ssh_key
 from drkit.lab.topology import BOX_PORT, ContainerRole
 from drkit.lab.workload.templates import SITES
 
@@ -82,18 +80,12 @@ class LabFiles:
                 write_durably(self.directory / name, secrets.token_hex(16) + "\n")
         for name in _KEYS:
             if not self.key(name).with_name(f"{name}.pub").exists():
-                self._generate_key(name)
+                # ssh-keygen writes the public key last, so a lone private key is left over from an interrupted run.
+                self.key(name).unlink(missing_ok=True)
+                generate_ssh_key(self.key(name), f"drkit-lab-{name}")
 
     def remove(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)
-
-    def _generate_key(self, name: str) -> None:
-        # ssh-keygen writes the public key last, so a lone private key is left over from an interrupted run.
-        self.key(name).unlink(missing_ok=True)
-        argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-lab-{name}", "-f", str(self.key(name))]
-        result = process.run(argv, deadline=30, env=process.clean_environment())
-        if result.status != 0:
-            raise DrkitError(f"ssh-keygen failed\n{process.tail(result.stderr)}")
 
 
 def locate_lab_files(lab: str) -> LabFiles:

@@ -29,14 +29,14 @@ _WRITE_SECONDS = 0.2
 
 @dataclass(frozen=True)
 class AttemptedWrite:
-    """A write, and the monotonic time of its acknowledgement, if there was one."""
+    """A write, and the monotonic time of its acknowledgment, if there was one."""
 
     key: str
     acknowledged: float | None
 
 
 def enable_archiving(config: Path) -> None:
-    """Add ``continuous: true`` to a lab's configuration. Recovery uses the lab's image, and only clients run here."""
+    """Add ``continuous: true`` to a lab's configuration, and install the replication clients on this host."""
     installed = packages.install_postgresql(state.cache_dir() / "packages" / "postgresql-17")
     clients = config.with_name("replication-clients")
     shutil.rmtree(clients, ignore_errors=True)
@@ -73,19 +73,19 @@ def load_until_disaster(config: Path, write: Callable[[str], bool]) -> list[Atte
 
 
 def account_for_writes(writes: Sequence[AttemptedWrite], recovered: Collection[str]) -> dict[str, Any]:
-    """Classify each write. The drill is kept if only the acknowledged writes of the last minute are lost."""
+    """Count recovered and lost writes. The RPO is met if only writes of the last minute are lost."""
     times = {write.key: write.acknowledged for write in writes if write.acknowledged is not None}
     if not times or max(times.values()) - min(times.values()) <= RPO_SECONDS:
         raise DrkitError("the drill is invalid: writes were acknowledged for less than a minute")
     newest = max((at for key, at in times.items() if key in recovered), default=min(times.values()))
     lost = [at for key, at in times.items() if key not in recovered]
-    holes, seconds = sum(at < newest for at in lost), max(times.values()) - newest
+    gaps, seconds = sum(at < newest for at in lost), max(times.values()) - newest
     return {
         "acknowledged": len(times),
         "recovered": len(times) - len(lost),
-        "lost_at_the_end": len(lost) - holes,
-        "lost_before_the_end": holes,
+        "lost_at_the_end": len(lost) - gaps,
+        "lost_before_the_end": gaps,
         "unacknowledged": len(writes) - len(times),
         "rpo_seconds": round(seconds, 1),
-        "kept": not holes and seconds <= RPO_SECONDS,
+        "rpo_met": not gaps and seconds <= RPO_SECONDS,
     }

@@ -2,6 +2,9 @@
 
 The rehearsal runs the same commands as a user would. An in-process stand-in for the Hetzner Cloud API creates the new
 servers as containers.
+
+The drill ``database-lost-to-the-minute`` is a variant that keeps writing until the disaster and accounts for each
+write. It belongs here because it destroys the cluster, which no drill on a live cluster may do.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ _SETTLE_SECONDS = 120.0
 _HTTP_TIMEOUT_SECONDS = 8.0
 _RETRY_SECONDS = 0.5
 _HTTP_PORT = 80
+_REPORT_KEYS = ("rto_seconds", "point", "report", "critical_path", "notes", "warnings", "steps")
+"""The parts of the restore's report that the rehearsal's report repeats."""
 
 
 def rehearse(
@@ -53,7 +58,7 @@ def rehearse(
     Args:
         mode: the restore mode, ``etcd`` or ``manifests``.
         keep: whether to keep the lab afterwards. It is always kept after a failure.
-        under_load: run the drill of ``drkit.lab.lost_database``, whose result is under ``writes``.
+        under_load: run the drill ``database-lost-to-the-minute``, whose result is under ``writes``.
 
     Raises:
         DrkitError: a command failed, documents are missing, or a site is unhealthy.
@@ -68,77 +73,59 @@ def rehearse(
     if under_load:
         lost_database.enable_archiving(files.config)
     with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
-        commands = _Commands(files, api)
-        backup = commands.run("backup", "--json")
+        backup = _run_drkit(files, api, "backup", "--json")
         writes = lost_database.load_until_disaster(files.config, sites[0].try_write) if under_load else []
         with reporter.task("destroying every node"):
             _destroy_nodes(engine, lab, api)
-        report = commands.run("restore", "--to", TARGET, "--mode", mode, "--json")
+        report = _run_drkit(files, api, "restore", "--to", TARGET, "--mode", mode, "--json")
         with reporter.task("comparing documents"):
             comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
-            recovered = {write.key for write in writes if sites[0].has(write.key)}
+            recovered = {write.key for write in writes if sites[0].has_document(write.key)}
     document = {
         "lab": spec.name,
         "mode": mode,
-        "proofs_equal": bool(report["proofs_equal"]) and all(result["equal"] for result in comparisons.values()),
-        "rto_seconds": report["rto_seconds"],
-        "point": report["point"],
-        "sealed": backup["point"]["id"],
-        "report": report["report"],
+        "verified": bool(report["verified"]) and all(result["equal"] for result in comparisons.values()),
+        "backup_point": backup["point"]["id"],
         "sites": comparisons,
-        "critical_path": report["critical_path"],
-        "notes": report["notes"],
-        "warnings": report["warnings"],
-        "steps": report["steps"],
+        **{key: report[key] for key in _REPORT_KEYS},
     }
-    if not document["proofs_equal"]:
+    if not document["verified"]:
         raise RestoreFailed(
             f"the restored application failed verification: {json.dumps(comparisons)}",
             f"the lab was kept for inspection; restore report: {report['report']}",
         )
     if under_load:
         document["writes"] = lost_database.account_for_writes(writes, recovered)
-        keep = keep or not document["writes"]["kept"]
+        keep = keep or not document["writes"]["rpo_met"]
     if not keep:
         lifecycle.down(engine, spec.name, reporter)
     return document
 
 
-@dataclass(frozen=True)
-class _Commands:
-    """A runner for drkit commands with the lab's configuration."""
-
-    files: LabFiles
-    api: HetznerStandIn
-
-    def run(self, *arguments: str) -> dict[str, Any]:
-        """Run a command and return its JSON output. Its stderr is passed through."""
-        child = process.spawn(
-            [*process.DRKIT_ARGV, *arguments, "--config", str(self.files.config)],
-            env={**os.environ, "HCLOUD_ENDPOINT": self.api.endpoint},
-            stdout=subprocess.PIPE,
-            stderr=sys.stderr.fileno(),
-        )
-        try:
-            out, _ = child.communicate()
-        finally:
-            process.untrack(child)
-        process.check_interrupt()
-        try:
-            document: dict[str, Any] = json.loads(out)
-        except ValueError:
-            document = {}
-        if child.returncode != 0:
-            error = document.get("error") or {}
-            raise _command_error(arguments[0], child.returncode, error)
-        return document
-
-
-def _command_error(command: str, status: int, error: Mapping[str, Any]) -> DrkitError:
-    return RestoreFailed(
-        f"drkit {command} exited with status {status}: {error.get('message') or 'see above'}",
-        "\n".join(filter(None, (error.get("hint"), "the lab was kept for inspection; drkit lab down removes it"))),
+def _run_drkit(files: LabFiles, api: HetznerStandIn, command: str, *arguments: str) -> dict[str, Any]:
+    """Run a command with the lab's configuration and return its JSON output. Its stderr is passed through."""
+    child = process.spawn(
+        [*process.DRKIT_ARGV, command, *arguments, "--config", str(files.config)],
+        env={**os.environ, "HCLOUD_ENDPOINT": api.endpoint},
+        stdout=subprocess.PIPE,
+        stderr=sys.stderr.fileno(),
     )
+    try:
+        stdout, _ = child.communicate()
+    finally:
+        process.untrack(child)
+    process.check_interrupt()
+    try:
+        document: dict[str, Any] = json.loads(stdout)
+    except ValueError:
+        document = {}
+    if child.returncode != 0:
+        error = document.get("error") or {}
+        raise RestoreFailed(
+            f"drkit {command} exited with status {child.returncode}: {error.get('message') or 'see above'}",
+            "\n".join(filter(None, (error.get("hint"), "the lab was kept for inspection; drkit lab down removes it"))),
+        )
+    return document
 
 
 def _destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) -> None:
@@ -173,15 +160,15 @@ class _SiteClient:
 
     def try_write(self, key: str) -> bool:
         """Write a document, and return whether the site acknowledged it."""
-        return bool(self._request("POST", "/documents", key, {"Key": key})[0] == http.client.CREATED)
+        return self._request("POST", "/documents", key, {"Key": key})[0] == http.client.CREATED
 
-    def has(self, key: str) -> bool:
-        """Return whether the site has a document from ``try_write``. An error is no answer."""
+    def has_document(self, key: str) -> bool:
+        """Return whether the site has a document from ``try_write``. Retry failed requests."""
         deadline = time.monotonic() + _SETTLE_SECONDS
         while time.monotonic() < deadline:
             status, body = self._request("GET", f"/documents/{key}")
             if status == http.client.OK or "document not found" in body:
-                return bool(body.strip() == key)
+                return body.strip() == key
             process.pause(_RETRY_SECONDS)
         raise DrkitError(f"{self.host} does not answer")
 
@@ -193,7 +180,7 @@ class _SiteClient:
             present = sum(
                 self._request("GET", f"/documents/{key}")[1].strip() == text for key, text in documents.items()
             )
-            result = {"health": health, "documents": len(documents), "there": present}
+            result = {"health": health, "documents": len(documents), "present": present}
             intact = health == http.client.OK and present == len(documents)
             if intact or time.monotonic() > deadline:
                 return {**result, "equal": intact}
@@ -201,7 +188,7 @@ class _SiteClient:
 
     def _request(
         self, method: str, path: str, body: str | None = None, headers: Mapping[str, str] | None = None
-    ) -> Any:
+    ) -> tuple[int, str]:
         """Return the response's status and body, or 0 and the error message."""
         try:
             address = dnsmasq.resolve_ipv4(self.host, self.dns)

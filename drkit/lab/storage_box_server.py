@@ -12,7 +12,7 @@ import shlex
 import socket
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -76,7 +76,7 @@ class BorgServer:
         """Change the host key but not known_hosts, to simulate a man-in-the-middle attack."""
         for file in self.directory.glob("host_key*"):
             file.unlink()
-        _generate_key(self.directory / "host_key")
+        generate_ssh_key(self.directory / "host_key")
         self.restart()
 
     def stop(self) -> None:
@@ -114,7 +114,7 @@ def run_borg_server(directory: Path, *, quota: str = "", append_only: bool = Fal
     serve += ["--storage-quota", quota] if quota else []
     allowed = [(server.key, [*serve, "--append-only"] if append_only else serve)]
     if append_only:
-        _generate_key(server.full_key)
+        generate_ssh_key(server.full_key)
         allowed += [(server.full_key, serve)]
     lines = [
         f'restrict,command="{shlex.join(command)}" {key.with_suffix(".pub").read_text().strip()}\n'
@@ -153,7 +153,7 @@ def run_storage_box(directory: Path) -> Iterator[LoopbackStorageBox]:
     """Run a new account with its files in ``directory``. ``key`` exists, but is not installed yet."""
     account = LoopbackStorageBox(free_port(), directory / "box", sftp_port=free_port())
     _prepare(account)
-    _generate_key(account.full_key)
+    generate_ssh_key(account.full_key)
     account.authorized_keys.parent.mkdir()
     account.authorized_keys.write_text(account.full_key.with_suffix(".pub").read_text())
     # sshd runs only programs that root owns.
@@ -181,8 +181,8 @@ def _prepare(server: BorgServer) -> None:
     if not Path(_SSHD).exists():
         raise PreflightFailed("sshd not found", "install it (Debian: openssh-server), or run: make setup")
     server.storage.mkdir(parents=True)
-    _generate_key(server.directory / "host_key")
-    _generate_key(server.key)
+    generate_ssh_key(server.directory / "host_key")
+    generate_ssh_key(server.key)
     host = (server.directory / "host_key.pub").read_text().split()
     server.known_hosts.write_text(f"[127.0.0.1]:{server.port} {host[0]} {host[1]}\n")
 
@@ -214,8 +214,9 @@ def _sshd_config(server: BorgServer) -> str:
     )
 
 
-def _generate_key(key: Path) -> None:
-    argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "drkit-lab", "-f", str(key)]
+def generate_ssh_key(key: Path, comment: str = "drkit-lab") -> None:
+    """Write a new Ed25519 key pair without a passphrase."""
+    argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key)]
     result = process.run(argv, deadline=30, env=process.clean_environment())
     if result.status != 0:
         raise DrkitError(f"ssh-keygen failed\n{process.tail(result.stderr)}")
@@ -223,15 +224,12 @@ def _generate_key(key: Path) -> None:
 
 def _wait_for_sshd(port: int, sshd: subprocess.Popen[bytes], log: Path) -> None:
     deadline = time.monotonic() + _START_SECONDS
-    while True:
-        try:
-            with socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
-                if connection.recv(4) == b"SSH-":
-                    return
-        except OSError as error:
-            if sshd.poll() is not None or time.monotonic() > deadline:
-                raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}") from error
+    while sshd.poll() is None and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
+            if connection.recv(4) == b"SSH-":
+                return
         time.sleep(0.02)
+    raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}")
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from drkit.lab.container_files import ContainerFile
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
-    import docker.models.containers
+    from docker.models.containers import Container
 
     from drkit.lab.dnsmasq import LabDnsState
     from drkit.lab.haproxy_config import HaproxyCheck, HaproxyState
@@ -42,12 +42,12 @@ def lock_routing(lab: str) -> AbstractContextManager[None]:
     )
 
 
-def read_balancer(container: docker.models.containers.Container) -> HaproxyState:
+def read_balancer(container: Container) -> HaproxyState:
     """Return a load balancer's current services and targets."""
     return haproxy_config.parse_config(containers.read_file(container, haproxy_config.CONFIG_PATH))
 
 
-def update_balancer(container: docker.models.containers.Container, state: HaproxyState) -> None:
+def update_balancer(container: Container, state: HaproxyState) -> None:
     """Validate and load a new load balancer configuration.
 
     Raises:
@@ -62,7 +62,7 @@ def update_balancer(container: docker.models.containers.Container, state: Haprox
     container.kill(signal=_HAPROXY_RELOAD)
 
 
-def set_health_check(container: docker.models.containers.Container, check: HaproxyCheck) -> None:
+def set_health_check(container: Container, check: HaproxyCheck) -> None:
     """Set the health check of all services. Errors are as for ``update_balancer``."""
     current = read_balancer(container)
     update_balancer(
@@ -70,7 +70,7 @@ def set_health_check(container: docker.models.containers.Container, check: Hapro
     )
 
 
-def read_health(container: docker.models.containers.Container) -> dict[tuple[str, int], bool]:
+def read_health(container: Container) -> dict[tuple[str, int], bool]:
     """Return the health of each target by name and listening port. Unchecked targets are omitted."""
     command = f"echo 'show stat' | socat -t 5 stdio {haproxy_config.ADMIN_SOCKET}"
     status, output = docker_engine.exec_in(container, "sh", "-c", command)
@@ -79,7 +79,7 @@ def read_health(container: docker.models.containers.Container) -> dict[tuple[str
 
 
 def read_balancer_and_health(
-    container: docker.models.containers.Container,
+    container: Container,
 ) -> tuple[HaproxyState, dict[tuple[str, int], bool]]:
     """Combine ``read_balancer`` and ``read_health`` in one command, for frequent polling.
 
@@ -92,13 +92,13 @@ def read_balancer_and_health(
     return haproxy_config.parse_config(config), haproxy_config.parse_health(header + statistics)
 
 
-def read_dns(container: docker.models.containers.Container) -> LabDnsState:
+def read_dns(container: Container) -> LabDnsState:
     """Return the DNS records, except the containers' own names."""
     status, output = docker_engine.exec_in(container, "cat", dnsmasq.RECORDS_FILE)
     return dnsmasq.parse_records(output if status == 0 else "")
 
 
-def update_dns(container: docker.models.containers.Container, state: LabDnsState) -> None:
+def update_dns(container: Container, state: LabDnsState) -> None:
     """Replace the DNS records.
 
     Raises:

@@ -180,10 +180,8 @@ def group_samples(
         return
     yield {PART: scope.name}, [sample for sample in all_samples if sample.name.startswith(_JOB_METRIC_PREFIXES)]
     for vault in scope.vaults:
-        yield (
-            {VAULT: vault},
-            [sample for sample in all_samples if sample.name == _COLLECTED_METRIC or _vault_label(sample) == vault],
-        )
+        group = [sample for sample in all_samples if sample.name == _COLLECTED_METRIC or _vault_label(sample) == vault]
+        yield {VAULT: vault}, group
 
 
 def _vault_label(sample: MetricSample) -> str | None:

@@ -1,4 +1,4 @@
-"""Metric definitions, and their samples for a status assessment.
+"""Prometheus metrics of a status assessment, exported as text, to a file, to a Pushgateway or over HTTP.
 
 Names follow the Prometheus conventions. All metrics are gauges. Timestamps are exported instead of ages, because an age
 in a text file would not advance (https://prometheus.io/docs/practices/instrumentation/#timestamps-not-time-since).
@@ -51,11 +51,7 @@ FAMILIES: dict[str, MetricFamily] = {
     for family in (
         MetricFamily("drkit_build_info", "Version of drkit; always 1.", ("version",)),
         MetricFamily("drkit_collected_timestamp_seconds", "Unix time at which these metrics were collected."),
-        MetricFamily(
-            "drkit_standing",
-            "1 for the current status: safe, at risk, or would be lost.",
-            ("verdict",),
-        ),
+        MetricFamily("drkit_standing", "1 for the current status: safe, at risk, or would be lost.", ("verdict",)),
         MetricFamily("drkit_findings", "Number of status findings by severity.", ("weight",)),
         MetricFamily("drkit_points", "Number of recovery points in all vaults."),
         MetricFamily("drkit_points_incomplete", "Number of recovery points with a missing source."),
@@ -170,20 +166,20 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
     yield MetricSample("drkit_build_info", 1, (__version__,))
     yield MetricSample("drkit_collected_timestamp_seconds", facts.now.timestamp())
     yield from _enum_samples("drkit_standing", VERDICTS, assessment.verdict)
-    for weight in (AT_RISK, WOULD_BE_LOST):
+    for severity in (AT_RISK, WOULD_BE_LOST):
         yield MetricSample(
-            "drkit_findings", sum(finding.weight == weight for finding in assessment.findings), (weight,)
+            "drkit_findings", sum(finding.severity == severity for finding in assessment.findings), (severity,)
         )
     yield from _point_samples(assessment)
     yield from _wal_samples(assessment)
     for vault in facts.vaults:
-        yield MetricSample("drkit_vault_up", vault.answers or vault.busy, (vault.name,))
-        if vault.answers:
+        yield MetricSample("drkit_vault_up", vault.reachable or vault.busy, (vault.name,))
+        if vault.reachable:
             yield MetricSample("drkit_vault_points", vault.points, (vault.name,))
             shrunk = {loss.source for _, loss in facts.shrinkage if loss.vault == vault.name}
             yield MetricSample("drkit_vault_shrunk_sources", len(shrunk), (vault.name,))
             yield MetricSample("drkit_vault_unsealed_archives", vault.unsealed, (vault.name,))
-    sources = [source for source in facts.status.sources if not source.gone and source.source not in assessment.unknown]
+    sources = [source for source in facts.status.sources if not source.removed and source.source not in assessment.unknown]
     for source in islice(sources, CARDINALITY_LIMITS["sources"]):
         yield from _source_samples(source, assessment.limits[source.source])
     for restore in islice(facts.restores, CARDINALITY_LIMITS["restores"]):
@@ -193,8 +189,8 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
     for job in islice(facts.jobs, CARDINALITY_LIMITS["jobs"]):
         yield from _job_samples(job)
     if facts.escrow is not None:
-        yield MetricSample("drkit_escrow_timestamp_seconds", _parse_timestamp(facts.escrow.made) or 0)
-        yield MetricSample("drkit_escrow_outdated", bool(facts.escrow.newer or facts.escrow.missing))
+        yield MetricSample("drkit_escrow_timestamp_seconds", _parse_timestamp(facts.escrow.exported_at) or 0)
+        yield MetricSample("drkit_escrow_outdated", bool(facts.escrow.outdated_keys or facts.escrow.missing))
     collections: dict[str, Collection[object]] = {
         "sources": sources,
         "restores": facts.restores,
@@ -216,7 +212,7 @@ def _wal_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
 def _point_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
     facts = assessment.facts
     yield MetricSample("drkit_uncovered_volumes", len(facts.status.volumes))
-    if not any(vault.answers for vault in facts.vaults):
+    if not any(vault.reachable for vault in facts.vaults):
         return  # the counts are unknown, and 0 would mean that there are no points
     yield MetricSample("drkit_points", len(facts.points))
     yield MetricSample("drkit_points_incomplete", sum(not point.complete for point in facts.points))
@@ -239,7 +235,7 @@ def _source_samples(source: SourceStatus, limit: float) -> Iterator[MetricSample
     # Use the time in the point's id. The age is rounded, so now minus age would differ between runs.
     created = archive_names.point_time(source.point or "")
     yield MetricSample("drkit_source_last_success_timestamp_seconds", created.timestamp() if created else 0, labels)
-    yield MetricSample("drkit_source_proven_timestamp_seconds", _parse_timestamp(source.proven) or 0, labels)
+    yield MetricSample("drkit_source_proven_timestamp_seconds", _parse_timestamp(source.verified_at) or 0, labels)
     if source.point is not None:
         yield MetricSample("drkit_source_size_bytes", source.size, labels)
         yield MetricSample("drkit_source_added_bytes", source.added, labels)
@@ -255,8 +251,8 @@ def _restore_samples(restore: RestoreFacts) -> Iterator[MetricSample]:
     yield MetricSample("drkit_restore_success", restore.finished, labels)
     if restore.finished:
         yield MetricSample("drkit_restore_rto_seconds", restore.seconds, labels)
-        if restore.oldest is not None:
-            yield MetricSample("drkit_restore_rpo_seconds", restore.oldest, labels)
+        if restore.rpo_seconds is not None:
+            yield MetricSample("drkit_restore_rpo_seconds", restore.rpo_seconds, labels)
 
 
 def _drill_samples(drill: Verdict) -> Iterator[MetricSample]:

@@ -59,12 +59,12 @@ def points_with_accepted_shrinkage(cluster: str, comments: Mapping[str, str], ve
 
 @dataclass(frozen=True, kw_only=True)
 class Rollback:
-    """Of all recovery points before ``at`` (RFC 3339), the vault only has those in ``kept``."""
+    """Of all recovery points before ``at`` (RFC 3339), the vault only has those in ``remaining``."""
 
     cluster: str
     vault: str
     at: str
-    kept: Sequence[str]
+    remaining: Sequence[str]
 
     @property
     def archive(self) -> str:
@@ -73,16 +73,15 @@ class Rollback:
 
     def lost(self, point: str) -> bool:
         """Return whether the rollback removed the point with this id."""
-        return point not in self.kept and self._is_after(point)
+        return point not in self.remaining and self._is_after(point)
 
     def explains(self, archive: str) -> bool:
         """Return whether the archive is missing because of the rollback."""
         name = archive_names.parse_archive_name(archive)
         if name is None:
             return False
-        if name.part.startswith(archive_names.VERIFIED) and self._is_after(
-            name.part.removeprefix(archive_names.VERIFIED)
-        ):
+        is_verification = name.part.startswith(archive_names.VERIFIED)
+        if is_verification and self._is_after(name.part.removeprefix(archive_names.VERIFIED)):
             return True
         return self.lost(name.point)
 
@@ -102,7 +101,7 @@ def encode_rollback(record: Rollback, signer: Signer) -> str:
 
 
 def accepted_rollbacks(cluster: str, listing: VaultListing, verifier: Verifier) -> list[Rollback]:
-    """Return the records in a listing that are signed, and were made for this cluster and vault."""
+    """Return the records in a listing that are signed, and belong to this cluster and vault."""
     records = (
         _decode_rollback(comment, verifier)
         for name, comment in listing.comments.items()

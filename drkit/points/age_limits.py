@@ -44,6 +44,6 @@ def max_age(interval: float | None, default: float, last_duration: float = 0.0) 
 
     The slack is the largest of one hour, a tenth of the interval, and twice the duration of the last run.
     """
-    return (
-        default if interval is None else interval + max(_MIN_SLACK_SECONDS, _SLACK_RATIO * interval, 2 * last_duration)
-    )
+    if interval is None:
+        return default
+    return interval + max(_MIN_SLACK_SECONDS, _SLACK_RATIO * interval, 2 * last_duration)

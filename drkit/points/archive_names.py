@@ -40,6 +40,11 @@ class ArchiveName:
         return f"{self.cluster}.{self.point}.{self.part}"
 
 
+def descriptor_name(cluster: str, point: str) -> str:
+    """Return the name of the archive that holds a point's descriptor."""
+    return str(ArchiveName(cluster, point, DESCRIPTOR))
+
+
 def parse_archive_name(name: str) -> ArchiveName | None:
     """Split an archive name, or return None if the archive belongs to no recovery point."""
     match = _NAME.fullmatch(name)

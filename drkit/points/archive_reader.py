@@ -1,4 +1,4 @@
-"""Reading the archives of a recovery point in a single pass, with checksum verification.
+"""Reading the archives of a recovery point, or selected files of a volume, with checksum verification.
 
 A consumer never sees the end of an archive unless its size and SHA-256 match the signed descriptor.
 """
@@ -192,14 +192,8 @@ def unpack_dump(
         dump = directory / "dump"
         dump.mkdir(mode=0o700)
         # The checksum is verified by now, and GNU tar does not let ".." or absolute names escape the directory.
-        argv = [
-            "tar",
-            "--extract",
-            f"--file={archive}",
-            f"--directory={dump}",
-            "--no-same-owner",
-            "--no-same-permissions",
-        ]
+        argv = ["tar", "--extract", f"--file={archive}", f"--directory={dump}"]
+        argv += ["--no-same-owner", "--no-same-permissions"]
         result = process.run(argv, deadline=_UNPACK_SECONDS, env=process.clean_environment())
         if result.status != 0:
             raise VerificationFailed(f"{source.name}: cannot unpack the tar archive: {process.tail(result.stderr)}")

@@ -15,7 +15,7 @@ from drkit.common import state
 from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.points import accepted_losses, archive_names
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import MAX_DESCRIPTOR_BYTES, decode_descriptor, decode_summary, decode_verification
 from drkit.points.point import Point, fallback_message
 from drkit.points.selection import backup_group
 from drkit.vault.vault import VaultListing
@@ -74,11 +74,7 @@ class Catalog:
         return next(chain(with_manifests, self.points), None)
 
     def from_vault(self, vault: str) -> Catalog:
-        """Rule out all other copies of the sources that are backed up to this vault.
-
-        Raises:
-            NoSuchPoint: no point has an archive there.
-        """
+        """Return a catalog in which sources that are backed up to this vault can be read only from there."""
         if not any(point.copies_in(vault) for point in self.points):
             raise NoSuchPoint(f"no recovery point found in vault {vault}", "choose another vault: drkit points")
         sources = {source.name for point in self.points for source in point.summary.sources if source.vault == vault}
@@ -121,7 +117,7 @@ class VaultListings:
     def fatal_error(self) -> DrkitError | None:
         """The error to raise if failures left nothing to list; see ``read_catalog``."""
         listed = [result for result in self.listings if result.vault not in self.failed]
-        if any(result.archives for result in listed) or not (self.unreachable or not listed):
+        if any(result.archives for result in listed) or (listed and not self.unreachable):
             return None
         return (*self.unreachable, *self.failed.values())[0]
 
@@ -148,20 +144,17 @@ def build_catalog(cluster: str, listings: Iterable[VaultListing], verifier: Veri
         sealed = {parts.point for parts in parsed.values() if parts.part == archive_names.DESCRIPTOR}
         unsealed[listing.vault] = tuple(name for name, parts in parsed.items() if parts.point not in sealed)
         for name, parts in parsed.items():
-            if parts.part == archive_names.DESCRIPTOR:
-                try:
-                    point = _decode_point(
-                        cluster, parts.point, listing.comments.get(name, ""), listing.vault, present, verifier
-                    )
-                except DrkitError as error:
-                    problems.append(
-                        type(error)(
-                            f"recovery point {parts.point} in vault {listing.vault}: {error.message}", error.hint
-                        )
-                    )
-                else:
-                    before = points.get(point.id)
-                    points[point.id] = replace(point, vaults={**before.vaults, **point.vaults}) if before else point
+            if parts.part != archive_names.DESCRIPTOR:
+                continue
+            comment = listing.comments.get(name, "")
+            try:
+                point = _decode_point(cluster, parts.point, comment, listing.vault, present, verifier)
+            except DrkitError as error:
+                message = f"recovery point {parts.point} in vault {listing.vault}: {error.message}"
+                problems.append(type(error)(message, error.hint))
+            else:
+                before = points.get(point.id)
+                points[point.id] = replace(point, vaults={**before.vaults, **point.vaults}) if before else point
     records = _verifications_by_point(cluster, listings, verifier)
     rollbacks = {listing.vault: accepted_losses.accepted_rollbacks(cluster, listing, verifier) for listing in listings}
     points = {point.id: _with_rollbacks(point, rollbacks) for point in points.values()}
@@ -183,22 +176,22 @@ def _with_shrinkage(
     }
     updated = []
     for point in points:
-        open_in = {vault for vault, ids in accepted.items() if point.id not in ids}
+        unaccepted_in = {vault for vault, ids in accepted.items() if point.id not in ids}
         updated.append(
-            replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in open_in))
+            replace(point, shrinkage=tuple(loss for loss in point.summary.shrinkage if loss.vault in unaccepted_in))
         )
     return updated
 
 
 def _newest_first(points: Sequence[Point]) -> list[Point]:
     """Sort by date, except that a point ranks below every point that ``follows`` it."""
-    of_cluster = {
+    cluster_points = {
         point.id for point in points if any(backup_group(source.kind) == CLUSTER for source in point.summary.sources)
     }
     followed_at: dict[str, str] = {}
     for point in sorted(points, key=lambda point: point.summary.created):
         for earlier in point.summary.follows:
-            if not (point.summary.delegated and earlier in of_cluster):
+            if not (point.summary.delegated and earlier in cluster_points):
                 followed_at.setdefault(earlier, point.summary.created)
 
     def rank(point: Point) -> tuple[str, bool, str]:
@@ -210,7 +203,7 @@ def _newest_first(points: Sequence[Point]) -> list[Point]:
 def _decode_point(
     cluster: str, point: str, comment: str, vault: str, present: Mapping[str, Mapping[str, str]], verifier: Verifier
 ) -> Point:
-    summary = descriptors.decode_summary(comment, verifier)
+    summary = decode_summary(comment, verifier)
     if summary.id != point or archive_names.slug(summary.cluster) != cluster:
         raise VerificationFailed(f"its summary belongs to {summary.id} of cluster {summary.cluster}")
     missing = frozenset(
@@ -219,17 +212,15 @@ def _decode_point(
         if source.vault in present and present[source.vault].get(source.archive) != source.archive_id
     )
     unreachable = frozenset(source.vault for source in summary.sources) - present.keys()
-    descriptor_name = str(archive_names.ArchiveName(cluster, point, archive_names.DESCRIPTOR))
+    descriptor_name = archive_names.descriptor_name(cluster, point)
     return Point(summary, {vault: present[vault][descriptor_name]}, missing, unreachable)
 
 
 def _with_rollbacks(point: Point, rollbacks: Mapping[str, Sequence[accepted_losses.Rollback]]) -> Point:
     lost = {vault for vault, records in rollbacks.items() if any(record.lost(point.id) for record in records)}
-    return (
-        replace(point, acknowledged=frozenset(copy for copy in point.missing_archives if copy[1] in lost))
-        if lost
-        else point
-    )
+    if not lost:
+        return point
+    return replace(point, acknowledged=frozenset(copy for copy in point.missing_archives if copy[1] in lost))
 
 
 def _unique_by_time(records: Iterable[Verification]) -> tuple[Verification, ...]:
@@ -246,7 +237,7 @@ def _verifications_by_point(
             if parts is None or parts.cluster != cluster or not parts.part.startswith(archive_names.VERIFIED):
                 continue
             try:
-                records[parts.point].append(descriptors.decode_verification(parts.point, comment, verifier))
+                records[parts.point].append(decode_verification(parts.point, comment, verifier))
             except DrkitError:
                 continue  # ignore forged or damaged records
     return records
@@ -266,8 +257,8 @@ def read_catalog(cluster: str, vaults: Mapping[str, Vault], verifier: Verifier) 
     result = list_vaults(cluster, vaults)
     if result.fatal_error is not None:
         raise result.fatal_error
-    catalogue = build_catalog(cluster, result.listings, verifier)
-    return replace(catalogue, problems=(*result.unreachable, *catalogue.problems))
+    catalog = build_catalog(cluster, result.listings, verifier)
+    return replace(catalog, problems=(*result.unreachable, *catalog.problems))
 
 
 def list_vaults(cluster: str, vaults: Mapping[str, Vault]) -> VaultListings:
@@ -297,16 +288,12 @@ def list_vault(cluster: str, vault: Vault) -> VaultListing:
 
 
 def _has_comment(cluster: str, name: str) -> bool:
+    if archive_names.is_acceptance(cluster, name) or accepted_losses.is_rollback_record(cluster, name):
+        return True
     parts = archive_names.parse_archive_name(name)
-    return (
-        archive_names.is_acceptance(cluster, name)
-        or accepted_losses.is_rollback_record(cluster, name)
-        or (
-            parts is not None
-            and parts.cluster == cluster
-            and (parts.part == archive_names.DESCRIPTOR or parts.part.startswith(archive_names.VERIFIED))
-        )
-    )
+    if parts is None or parts.cluster != cluster:
+        return False
+    return parts.part == archive_names.DESCRIPTOR or parts.part.startswith(archive_names.VERIFIED)
 
 
 def _cached_comments(vault: Vault, archive_ids: Mapping[str, str], present: AbstractSet[str]) -> dict[str, str]:
@@ -370,7 +357,7 @@ def open_descriptor(
     Raises:
         VerificationFailed: no copy is intact.
     """
-    name = str(archive_names.ArchiveName(archive_names.slug(point.summary.cluster), point.id, archive_names.DESCRIPTOR))
+    name = archive_names.descriptor_name(archive_names.slug(point.summary.cluster), point.id)
     sha256 = point.summary.sha256
     last_error: DrkitError = NoSuchPoint(f"no vault that holds {point.id} is configured")
     failed = ""
@@ -379,7 +366,7 @@ def open_descriptor(
             warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last_error))
         failed = vault
         try:
-            return descriptors.decode_descriptor(
+            return decode_descriptor(
                 _cached_descriptor_text(vaults[vault], name, archive_id, sha256), verifier, sha256
             )
         except (VerificationFailed, WrongKey, NoSuchPoint) as error:
@@ -413,9 +400,9 @@ def read_descriptor_text(vault: Vault, name: str) -> bytes:
     with vault.open(name) as reader:
         while block := reader.read(_BLOCK):
             size += len(block)
-            if size > descriptors.MAX_DESCRIPTOR_BYTES:
+            if size > MAX_DESCRIPTOR_BYTES:
                 raise VerificationFailed(
-                    f"{name} is larger than {descriptors.MAX_DESCRIPTOR_BYTES} bytes, the descriptor limit"
+                    f"{name} is larger than {MAX_DESCRIPTOR_BYTES} bytes, the descriptor limit"
                 )
             blocks.append(block)
     return b"".join(blocks)

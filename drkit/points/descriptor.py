@@ -1,14 +1,13 @@
 """The descriptor of a recovery point, its full text and its summary, both signed.
 
 The full text is JSON: ``{"descriptor": {…}, "key": "ed25519:…", "signature": "…"}``, signed over the canonical form
-of ``descriptor``. The summary travels in the comment of the archive that holds the full text, so that a listing
+of ``descriptor``. The summary is stored in the comment of the archive that holds the full text, so that a listing
 opens nothing: ``drkit1.<zlib+base64 of canonical JSON>.<signature>``. It carries the SHA-256 of the full text.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import json
 import zlib
@@ -108,7 +107,7 @@ class Descriptor:
     """The sealing machine's records of earlier points, by vault; see ``drkit.points.missing_archives``."""
     shrinkage: tuple[Shrinkage, ...] = ()
     follows: tuple[str, ...] = ()
-    """The ids of points that were made before this one but have a later date, because one of the clocks was wrong."""
+    """The ids of earlier points that have a later date than this one, because one of the clocks was wrong."""
     format: int = FORMAT
 
     @property
@@ -328,7 +327,7 @@ def _unpack_summary(comment: str) -> tuple[bytes, str]:
     unpacker = zlib.decompressobj()
     try:
         body = unpacker.decompress(base64.urlsafe_b64decode(packed), _MAX_SUMMARY_BYTES)
-    except (ValueError, zlib.error, binascii.Error) as error:
+    except (ValueError, zlib.error) as error:
         raise VerificationFailed(_MALFORMED) from error
     if marker != _SUMMARY_MARKER or not unpacker.eof:
         raise VerificationFailed(_MALFORMED)

@@ -6,7 +6,7 @@ Tables, rows, versions and sizes come from the descriptors. Comparing cluster ob
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.manifests import object_diff, read_export
@@ -31,7 +31,7 @@ class PointDifference:
     """One item of a source that was ``added``, ``removed`` or ``changed``."""
 
     source: str
-    what: str
+    item: str
     change: str
     before: Any = None
     after: Any = None
@@ -63,10 +63,11 @@ def _diff_source(old: SourceEntry, new: SourceEntry) -> list[PointDifference]:
     if not (old.ok and new.ok):
         return changes
     changes += diff_mappings(name, "table", _rows(old), _rows(new))
+    new_checksums = _checksums(new)
     changes += [
         PointDifference(name, f"contents of table {table}", "changed")
         for table, checksum in _checksums(old).items()
-        if _checksums(new).get(table, checksum) != checksum
+        if new_checksums.get(table, checksum) != checksum
     ]
     if new.kind == "command":
         changes += diff_mappings(name, "table", old.details.get("counts", {}), new.details.get("counts", {}))
@@ -81,13 +82,7 @@ def _diff_files(old: SourceEntry, new: SourceEntry) -> list[PointDifference]:
     before, after = old.details.get("files", {}), new.details.get("files", {})
     if new.kind == "volumes":  # their fingerprint counts the files and does not list them
         return diff_mappings(new.name, "", {"files": before}, {"files": after})
-    return [
-        PointDifference(
-            new.name, path, "changed" if path in before and path in after else "added" if path in after else "removed"
-        )
-        for path in sorted(before.keys() | after.keys())
-        if before.get(path) != after.get(path)
-    ]
+    return [replace(change, before=None, after=None) for change in diff_mappings(new.name, "", before, after)]
 
 
 def _scalar_values(source: SourceEntry) -> dict[str, Any]:
@@ -118,7 +113,7 @@ def diff_mappings(source: str, prefix: str, old: Mapping[str, Any], new: Mapping
 
 
 def _fingerprint(source: SourceEntry) -> Mapping[str, Any]:
-    fingerprint: Mapping[str, Any] = source.details.get("proof", {})
+    fingerprint: Mapping[str, Any] = source.details.get("fingerprint", {})
     return fingerprint
 
 
@@ -202,11 +197,11 @@ def _compare(before: SourceCopies, after: SourceCopies, vaults: Mapping[str, Vau
 
 
 def _diff_manifests(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vault]) -> list[PointDifference]:
-    def desired(source: SourceEntry) -> Generator[TypedObject, None, None]:
+    def read_objects(source: SourceEntry) -> Generator[TypedObject, None, None]:
         with open_checked(vaults[source.vault], source) as reader:
             yield from read_export.restorable_objects(read_export.read_raw_objects(reader.read, source.details))
 
-    with closing(desired(old)) as before, closing(desired(new)) as after:
+    with closing(read_objects(old)) as before, closing(read_objects(new)) as after:
         changed = object_diff.diff_objects(before, after)
     return [change for item in changed for change in _object_differences(new.name, item)]
 

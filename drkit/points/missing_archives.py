@@ -19,7 +19,7 @@ from drkit.common import state
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.points import accepted_losses, archive_names, retention
 from drkit.points.catalog import Catalog, build_catalog
-from drkit.points.selection import matches_selector
+from drkit.points.selection import is_selected
 from drkit.vault.vault import Archive, VaultListing
 
 if TYPE_CHECKING:
@@ -94,9 +94,9 @@ def with_sealed_point(
     archives = {**{archive.name: archive.archive_id for archive in sealed.archives}, **recorded.archives}
     combined = RecordedArchives(archives, {**sealed.comments, **recorded.comments}).listing(sealed.vault)
     points = build_catalog(cluster, [combined], verifier).points
-    kept = retention.points_to_keep(points, rules, sealed.vault)
+    retained = retention.points_to_keep(points, rules, sealed.vault)
     expired = [
-        name for name in archives if (parts := archive_names.parse_archive_name(name)) and parts.point not in kept
+        name for name in archives if (parts := archive_names.parse_archive_name(name)) and parts.point not in retained
     ]
     return record_from_listing(cluster, combined, expired, recorded)
 
@@ -125,13 +125,8 @@ def merge_reported_archives(
 def read_recorded_archives(vault: Vault, cluster: str) -> RecordedArchives:
     """Return this machine's record of a vault; an empty one if there is none."""
     stored = state.read_strings(_record_path(vault, cluster))
-    return RecordedArchives(
-        **{
-            attribute.name: json.loads(stored[attribute.name])
-            for attribute in fields(RecordedArchives)
-            if attribute.name in stored
-        }
-    )
+    names = {attribute.name for attribute in fields(RecordedArchives)}
+    return RecordedArchives(**{name: json.loads(value) for name, value in stored.items() if name in names})
 
 
 def read_all_recorded_archives(vaults: Mapping[str, Vault], cluster: str) -> dict[str, RecordedArchives]:
@@ -215,10 +210,7 @@ def pruned_points(
         points: the points of all vaults.
         removed: points known to have been pruned, possibly under earlier rules.
     """
-    candidates = [
-        _assume_present(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)
-    ]
-    retained = retention.points_to_keep(candidates, rules, vault)
+    retained = retention.points_to_keep(_retention_candidates(points, vault), rules, vault)
     return frozenset(
         point.id
         for point in points
@@ -233,11 +225,11 @@ def pruned_points(
 
 
 def explain_missing_archives(
-    catalogue: Catalog, rules: Mapping[str, RetentionPolicy], recorded: Mapping[str, RecordedArchives]
+    catalog: Catalog, rules: Mapping[str, RetentionPolicy], recorded: Mapping[str, RecordedArchives]
 ) -> Catalog:
     """Return the catalog with pruned and acknowledged archives marked, so they do not count as damage."""
     by_vault = {
-        name: pruned_points(catalogue.points, name, keep, recorded[name].removed) for name, keep in rules.items()
+        name: pruned_points(catalog.points, name, keep, recorded[name].removed) for name, keep in rules.items()
     }
     points = (
         replace(
@@ -245,9 +237,9 @@ def explain_missing_archives(
             pruned_vaults=frozenset(name for name, ids in by_vault.items() if point.id in ids),
             acknowledged=point.acknowledged | _acknowledged_copies(point, recorded),
         )
-        for point in catalogue.points
+        for point in catalog.points
     )
-    return replace(catalogue, points=tuple(points))
+    return replace(catalog, points=tuple(points))
 
 
 def _acknowledged_copies(point: Point, recorded: Mapping[str, RecordedArchives]) -> frozenset[tuple[str, str]]:
@@ -278,9 +270,7 @@ def _check_vault(
     vault = listing.vault
     rollbacks = accepted_losses.accepted_rollbacks(cluster, listing, verifier)
     points = [point for point in points if not any(record.lost(point.id) for record in rollbacks)]
-    candidates = [
-        _assume_present(point, vault) for point in points if vault in point.vaults or _sealed_in(point, vault)
-    ]
+    candidates = _retention_candidates(points, vault)
     retained = retention.points_to_keep(candidates, rules, vault)
     # A recorded point that cannot be evaluated, such as one signed with an untrusted key, is never removable.
     removable = {point.id for point in candidates} - retained.keys() | {*recorded.removed}
@@ -309,20 +299,24 @@ def _sealed_in(point: Point, vault: str) -> dict[str, str]:
     return {source.archive: source.archive_id for source in point.summary.stored_sources if source.vault == vault}
 
 
-def _assume_present(point: Point, vault: str) -> Point:
-    """Return the point as if none of its archives were missing from this vault."""
-    return replace(point, missing_archives=frozenset(copy for copy in point.missing_archives if copy[1] != vault))
+def _retention_candidates(points: Iterable[Point], vault: str) -> list[Point]:
+    """Return the points that were sealed in a vault, as if none of their archives were missing from it."""
+    return [
+        replace(point, missing_archives=frozenset(copy for copy in point.missing_archives if copy[1] != vault))
+        for point in points
+        if vault in point.vaults or _sealed_in(point, vault)
+    ]
 
 
 def missing_points(
-    cluster: str, catalogue: Catalog, recorded: Mapping[str, RecordedArchives], verifier: Verifier
+    cluster: str, catalog: Catalog, recorded: Mapping[str, RecordedArchives], verifier: Verifier
 ) -> tuple[Point, ...]:
     """Return the points that this machine has recorded and no vault lists, newest first.
 
     Signatures cannot reveal that a vault hides its newest points, because the older ones are signed too.
     """
     listings = [record.listing(vault) for vault, record in recorded.items()]
-    listed = {point.id for point in catalogue.points}
+    listed = {point.id for point in catalog.points}
     return tuple(
         point
         for point in build_catalog(archive_names.slug(cluster), listings, verifier).points
@@ -337,11 +331,7 @@ def missing_point_warnings(
     used = {choice.source.name: choice.point.created for choice in chosen}
     oldest = min(used.values())
     for point in missing:
-        requested = (
-            source
-            for source in point.complete_sources
-            if not only or any(matches_selector(source, name) for name in only)
-        )
+        requested = (source for source in point.complete_sources if is_selected(source, only))
         is_newer = any(used.get(source.name, oldest) < point.created for source in requested)
         if is_newer and (at is None or point.created <= at):
             yield (
@@ -350,7 +340,7 @@ def missing_point_warnings(
             )
 
 
-def require_point(catalogue: Catalog, expected: str) -> None:
+def require_point(catalog: Catalog, expected: str) -> None:
     """Check that a vault lists the point. A newer one is not enough: it may come from another vault.
 
     Raises:
@@ -359,8 +349,8 @@ def require_point(catalogue: Catalog, expected: str) -> None:
     """
     if archive_names.point_time(expected) is None:
         raise UsageError(f"--expect-point {expected}: expected an id such as 20260301T030000Z-1a2b3c")
-    if not any(point.id.startswith(expected) for point in catalogue.points):
+    if not any(point.id.startswith(expected) for point in catalog.points):
         raise NoSuchPoint(
-            f"the expected recovery point {expected} was not found; the newest one is {catalogue.find('latest').id}",
+            f"the expected recovery point {expected} was not found; the newest one is {catalog.find('latest').id}",
             "a vault may have been rolled back: drkit runbook vault-rolled-back; to restore anyway, omit the option",
         )

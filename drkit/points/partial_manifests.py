@@ -42,7 +42,7 @@ def select_earlier(
 
 
 def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceEntry:
-    """Return the entry with those older exports in its details that supply a kind. ``earlier`` is newest first."""
+    """Return the entry with the older exports that supply its missing kinds. ``earlier`` is newest first."""
     newer, supplements = [source], []
     for older in earlier:
         kinds = [
@@ -59,7 +59,7 @@ def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceE
 
 def _has_failed(kind: Resource, export: SourceEntry) -> bool:
     return any(
-        _group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")} for name in export.details["lacking"]
+        _group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")} for name in export.details["unreadable"]
     )
 
 
@@ -71,7 +71,7 @@ def _group_and_plural(name: str) -> tuple[str, str]:
 
 def unreadable_kinds(source: SourceEntry) -> dict[str, str]:
     """Return the error of each kind that an export could not list. API groups that did not answer are not included."""
-    return {name: error for name, error in source.details.get("lacking", {}).items() if _group_and_plural(name)[1]}
+    return {name: error for name, error in source.details.get("unreadable", {}).items() if _group_and_plural(name)[1]}
 
 
 def earlier_objects(

@@ -74,8 +74,8 @@ class Point:
     @property
     def pruned_sources(self) -> tuple[str, ...]:
         """The ``missing_sources`` whose archives were all pruned."""
-        kept = {source.name for source in self.summary.stored_sources if source.vault not in self.pruned_vaults}
-        return tuple(name for name in self.missing_sources if name not in kept)
+        unpruned = {source.name for source in self.summary.stored_sources if source.vault not in self.pruned_vaults}
+        return tuple(name for name in self.missing_sources if name not in unpruned)
 
     @property
     def unexplained(self) -> frozenset[tuple[str, str]]:
@@ -186,7 +186,7 @@ class Point:
         ]
 
     def usable(self, entries: Iterable[SourceEntry]) -> list[SourceEntry]:
-        """Return those of its entries that are as good as the best copy of their source.
+        """Return the entries that are as good as the best copy of their source.
 
         A partial copy never replaces a complete one. Nor does a copy whose archive id could not be checked.
         """

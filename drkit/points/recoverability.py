@@ -1,8 +1,8 @@
-"""Recoverability of a cluster: the age and last verified restore of each source's newest backup."""
+"""Recoverability of a cluster: the age and last verified restore of each source's backup, and the age limits."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -37,19 +37,19 @@ class SourceStatus:
     Attributes:
         point: the id of the point with the newest complete backup.
         age: the age of that backup in seconds, which is the current RPO.
-        proven: the time of the last verified restore (RFC 3339, UTC).
+        verified_at: the time of the last verified restore (RFC 3339, UTC).
         vault: the source's first vault; empty if it was never backed up.
         result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
         size: the bytes read for the newest complete backup, of which ``added`` were new to the vault.
         seconds: the duration of that backup, if known.
         copies: the number of points with a complete backup.
-        gone: whether the source no longer exists.
+        removed: whether the source no longer exists.
     """
 
     source: str
     point: str | None
     age: int | None
-    proven: str | None
+    verified_at: str | None
     kind: str = ""
     vault: str = ""
     result: str = ""
@@ -58,7 +58,7 @@ class SourceStatus:
     added: int = 0
     seconds: float | None = None
     copies: int = 0
-    gone: bool = False
+    removed: bool = False
 
 
 @dataclass(frozen=True)
@@ -78,33 +78,33 @@ class Recoverability:
 
 
 def assess_recoverability(
-    config: Config, catalogue: Catalog, now: datetime, descriptor: Descriptor | None
+    config: Config, catalog: Catalog, now: datetime, descriptor: Descriptor | None
 ) -> Recoverability:
     """Return the status of each source that is configured, was ever complete or is in the newest point.
 
     ``descriptor`` is that of the newest point with manifests, if it can be read.
     """
     configured = removed_sources.expected_sources(config)
-    known = {source.name for point in catalogue.points for source in point.summary.complete_sources}
-    known |= {source.name for point in catalogue.points[:1] for source in point.summary.sources}
+    known = {source.name for point in catalog.points for source in point.summary.complete_sources}
+    known |= {source.name for point in catalog.points[:1] for source in point.summary.sources}
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
     expected = {name for entry in config.databases for name in source_names(entry)}
     known |= {name for name in expected if not any(source_matches(known_name, name) for known_name in known)}
-    problems = [problem.message for problem in catalogue.problems]
-    problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalogue.unsealed.items() if archives]
-    problems += _incomplete_point_problems(catalogue.points)
-    future = next((point for point in catalogue.points if point.created - now > _CLOCK_TOLERANCE), None)
+    problems = [problem.message for problem in catalog.problems]
+    problems += [f"{vault}: {len(archives)} {UNSEALED}" for vault, archives in catalog.unsealed.items() if archives]
+    problems += _incomplete_point_problems(catalog.points)
+    future = next((point for point in catalog.points if point.created - now > _CLOCK_TOLERANCE), None)
     if future is not None:
         problems.append(
             f"recovery point {future.id} is dated ahead of this machine's clock and is never pruned; "
             f"if the clock is right, make a new backup and run: drkit points drop {future.id}"
         )
-    newest_id = catalogue.points[0].id if catalogue.points else None
+    newest_id = catalog.points[0].id if catalog.points else None
     return Recoverability(
         config.cluster.name,
-        len(catalogue.points),
+        len(catalog.points),
         newest_id,
-        tuple(_source_status(name, catalogue.points, now, configured) for name in sorted(configured.names | known)),
+        tuple(_source_status(name, catalog.points, now, configured) for name in sorted(configured.names | known)),
         tuple(problems),
         descriptor.volumes if descriptor else (),
     )
@@ -131,7 +131,7 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
     vault = next((source.vault for source in entries), "")
     if not complete:
         missing = SourceStatus(name, None, None, None, name.partition("/")[0], vault)
-        return missing if attempt is None else SourceStatus(**{**asdict(missing), **_attempt_fields(attempt)})
+        return missing if attempt is None else replace(missing, result=attempt.status, error=attempt.error)
     newest, entry = complete[0]
     verified_at = next((at for point, _ in complete if (at := point.verification_times(RESTORED).get(name))), None)
     return SourceStatus(
@@ -145,13 +145,10 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         added=entry.added,
         seconds=_duration(entry),
         copies=len(complete),
-        gone=removed_sources.is_removed(name, entry.kind, points, configured),
-        **_attempt_fields(attempt or entry),
+        removed=removed_sources.is_removed(name, entry.kind, points, configured),
+        result=(attempt or entry).status,
+        error=(attempt or entry).error,
     )
-
-
-def _attempt_fields(entry: SourceEntry) -> dict[str, Any]:
-    return {"result": entry.status, "error": entry.error}
 
 
 def _duration(entry: SourceEntry) -> float | None:

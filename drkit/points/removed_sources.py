@@ -114,8 +114,8 @@ def is_removed(name: str, kind: str, points: Sequence[Point], expected: Expected
             continue  # it covers one configured server and says nothing about others
         sources = point.summary.sources
         # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
-        sought = kind in {"volumes", "command"} and any(source.kind == "topology" for source in sources)
-        if sought or any(source.kind in related_kinds and belongs_to(source.name, server) for source in sources):
+        is_cluster_backup = kind in {"volumes", "command"} and any(source.kind == "topology" for source in sources)
+        if is_cluster_backup or any(source.kind in related_kinds and belongs_to(source.name, server) for source in sources):
             # A failed manifests source means that the API was down, so discovery proves nothing.
             failed = [source.name for source in sources if source.status != OK and source.kind in discovery_kinds]
             unknown = any(parent == "manifests" or belongs_to(name, parent) for parent in failed)

@@ -1,4 +1,10 @@
-"""Retention: which recovery points a vault keeps. The rules of ``borg prune``, applied to points, in UTC."""
+"""Retention: the rules of ``borg prune``, applied to recovery points in UTC, and protection against shrinkage.
+
+Shrinkage means that a table, database, volume or kind of object lost half of its content or more. A backup of an
+emptied table verifies perfectly, so only a comparison with earlier points shows the loss. The backup records the result
+in its signed summary. Retention then keeps that point and the last one before the loss, until the user runs ``drkit
+points accept``.
+"""
 
 from __future__ import annotations
 
@@ -43,39 +49,34 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     - the last complete copy of each source, or else its last partial copy, so that weeks of failures do not cost the
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
-      ``drkit points accept`` (see ``shrinkage.py``).
+      ``drkit points accept``.
 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
-    kept: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for source_group in GROUPS:
-        kept = {
-            **_apply_rules(
-                [_Candidate(point, vault, source_group) for point in points if _has_group(point, vault, source_group)],
-                rules,
-            ),
-            **kept,
-        }
+        in_group = (point for point in points if _has_group(point, vault, source_group))
+        reasons = _apply_rules([_Candidate(point, vault, source_group) for point in in_group], rules) | reasons
     for point in points:
         if point.complete_in(vault):
-            kept.setdefault(point.id, "newest complete")
+            reasons.setdefault(point.id, "newest complete")
             break
     for point in points:
         if point.verified_in(vault):
-            kept.setdefault(point.id, "newest verified")
+            reasons.setdefault(point.id, "newest verified")
             break
     covered = _expired_sources(points)
     for point in points:
         new = {source.name for source in point.copies_in(vault) if source.ok} - covered
         if new:
             covered |= new
-            kept.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
+            reasons.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
     for point in points:
         new = {source.name for source in point.copies_in(vault)} - covered
         if new:
             covered |= new
-            kept.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    return {**kept, **shrinkage.protected_points(points, vault)}
+            reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
+    return {**reasons, **shrinkage.protected_points(points, vault)}
 
 
 def _expired_sources(points: Sequence[Point]) -> set[str]:
@@ -107,10 +108,10 @@ class _Candidate:
 
 
 def _apply_rules(candidates: Sequence[_Candidate], rules: RetentionPolicy) -> dict[str, str]:
-    kept: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for rule, period in _PERIODS:
-        _apply_rule(candidates, getattr(rules, rule), rule, period, kept)
-    return kept
+        _apply_rule(candidates, getattr(rules, rule), rule, period, reasons)
+    return reasons
 
 
 def _apply_rule(candidates: Sequence[_Candidate], count: int, rule: str, period: str, kept: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Selection of the archives to restore."""
+"""Selection of the archives to restore, and detection of removed sources, such as dropped databases."""
 
 from __future__ import annotations
 
@@ -55,10 +55,15 @@ def matches_selector(source: SourceEntry, selector: str) -> bool:
     kind, slash, name = selector.partition("/")
     if not slash:
         return source.kind in KIND_ALIASES.get(kind, (kind,))
-    if source.kind != "database" if kind in KIND_ALIASES else source.kind != kind:
+    if source.kind != ("database" if kind in KIND_ALIASES else kind):
         return False
     path = source.name.partition("/")[2]
     return path == name or path.endswith(f"/{name}")
+
+
+def is_selected(source: SourceEntry, only: Sequence[str]) -> bool:
+    """Return whether a source matches any ``--only`` value. Without values, every source matches."""
+    return not only or any(matches_selector(source, selector) for selector in only)
 
 
 def select_newest(
@@ -88,17 +93,17 @@ def select_newest(
             # The exact time that drkit points lists for a point selects that point.
             if at is None or at == point.created or _captured_at(source, point) <= at:
                 newest.setdefault(source.name, SelectedSource(source, point))
-    dropped = (
-        []
-        if expected is None
-        else [choice for choice in newest.values() if _is_dropped(choice, eligible, only, expected)]
-    )
+    dropped = [choice for choice in newest.values() if expected and _is_dropped(choice, eligible, only, expected)]
     for choice in dropped:
         del newest[choice.source.name]
-    omitted = [
-        choice for choice in dropped if not only or any(matches_selector(choice.source, selector) for selector in only)
-    ]
+    omitted = [choice for choice in dropped if is_selected(choice.source, only)]
     chosen = _apply_selectors(newest.values(), only, "by that time" if at else "yet", omitted)
+    return RecoverySet(chosen, _selection_warnings(chosen, omitted, eligible))
+
+
+def _selection_warnings(
+    chosen: Sequence[SelectedSource], omitted: Iterable[SelectedSource], eligible: Sequence[Point]
+) -> tuple[str, ...]:
     incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
     warnings = [
         f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}" for point in incomplete.values()
@@ -115,7 +120,7 @@ def select_newest(
     for choice in sorted(omitted, key=lambda choice: choice.source.name):
         name, when = choice.source.name, format_timestamp(choice.point.created)
         warnings.append(f"{name} is skipped: it was removed after {when}; to restore it: --only {name}, or --at {when}")
-    return RecoverySet(chosen, tuple(warnings))
+    return tuple(warnings)
 
 
 def _captured_at(source: SourceEntry, point: Point) -> datetime:
@@ -137,9 +142,9 @@ def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]
     For example, the token and object counts of a newer point may not match the datastore snapshot.
     """
     point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
-    same_point = (
-        {} if point is None else {source.name: SelectedSource(source, point) for source in point.restorable_sources}
-    )
+    if point is None:
+        return selected
+    same_point = {source.name: SelectedSource(source, point) for source in point.restorable_sources}
     choices = (
         same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice
         for choice in selected.chosen
@@ -156,11 +161,7 @@ def select_point(point: Point, *, only: Sequence[str] = (), accept_incomplete: b
     """
     warnings: tuple[str, ...] = ()
     complete = {source.name for source in point.complete_sources}
-    if any(
-        entry.name not in complete
-        for entry in point.sources
-        if not only or any(matches_selector(entry, selector) for selector in only)
-    ):
+    if any(entry.name not in complete and is_selected(entry, only) for entry in point.sources):
         text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
         if not accept_incomplete:
             hint = "restore what it has with --accept-incomplete, or choose another: drkit points"
@@ -212,9 +213,7 @@ def _apply_selectors(
                 f"no complete backup of {selector} {scope} (available: {available})",
                 f"to restore removed sources: {options}" if options else "list them: drkit points show",
             )
-    selected = tuple(
-        choice for choice in chosen if not only or any(matches_selector(choice.source, selector) for selector in only)
-    )
+    selected = tuple(choice for choice in chosen if is_selected(choice.source, only))
     if not selected:
         raise NoSuchPoint(f"no recovery point {scope}", "create one: drkit backup")
     return selected

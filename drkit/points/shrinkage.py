@@ -47,7 +47,7 @@ def measure_content(source: SourceEntry) -> Counts:
     """Return the content of a source, from its entry in a full descriptor."""
     details = source.details
     if source.kind == "database":
-        fingerprint = details.get("proof", {})
+        fingerprint = details.get("fingerprint", {})
         return {
             "rows": {name: table["rows"] for name, table in fingerprint.get("tables", {}).items()},
             "large objects": {"": fingerprint.get("large_objects", 0)},
@@ -78,7 +78,7 @@ def detect_shrinkage(
         source: its entry in the new descriptor.
         earlier: its content in earlier points, by point id, newest first.
         ignore: the patterns of ``shrinkage.ignore``.
-        partial: the ids of the points that hold only a part of the source.
+        partial: the ids of the points that have only a partial backup of the source.
     """
     history = {point: _watched(source.name, counts, ignore) for point, counts in earlier.items()}
     previous: dict[tuple[str, str], int] = {}

@@ -21,7 +21,10 @@ RecordKind = Literal["verified", "accepted", "rollback", "wal"]
 
 
 def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:
-    """Return the record as a comment that write access to the vault cannot forge."""
+    """Return the record as a signed archive comment: ``drkit1-KIND.BODY.SIGNATURE``.
+
+    The body is JSON in URL-safe base64. It repeats the kind, so that the signature covers the kind too.
+    """
     document = {"kind": kind, "key": signer.public, "record": record}
     body = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
     return f"drkit1-{kind}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"

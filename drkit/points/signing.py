@@ -7,7 +7,6 @@ delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need no new trusted ke
 from __future__ import annotations
 
 import base64
-import binascii
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -20,7 +19,6 @@ from drkit.common.config import secrets
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
     from pathlib import Path
 
     from drkit.common.config.model import Config
@@ -86,7 +84,7 @@ class Verifier:
         try:
             public = Ed25519PublicKey.from_public_bytes(base64.b64decode(key.removeprefix(_PREFIX)))
             public.verify(base64.urlsafe_b64decode(str(signature)), message)
-        except (InvalidSignature, ValueError, binascii.Error) as error:
+        except (InvalidSignature, ValueError) as error:
             raise VerificationFailed("a signature does not match the signed data") from error
 
 
@@ -112,8 +110,7 @@ def public_key_path(key: Path) -> Path:
 
 
 def _read_public(file: Path) -> set[str]:
-    lines: Iterable[str] = file.read_text(encoding="utf-8").split()
-    return {line for line in lines if line.startswith(_PREFIX)}
+    return {line for line in file.read_text(encoding="utf-8").split() if line.startswith(_PREFIX)}
 
 
 def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:

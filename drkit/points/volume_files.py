@@ -59,7 +59,7 @@ class ArchiveSubset:
     """A tar archive of some entries, copied byte for byte from the backup.
 
     Attributes:
-        link_targets: the names that it has only because a requested hard link needs their content.
+        link_targets: the entries that are included only because a requested hard link needs their content.
     """
 
     def __init__(self, vault: Vault, source: SourceEntry, files: Mapping[str, VolumeFile]) -> None:

@@ -144,7 +144,7 @@ class WalArchive:
         # Read first: WAL that is stored after the listing would look missing.
         recorded = {file.name: state.read_strings(file) for file in self.directory.glob("windows/[!.]*")}
         listing = self.read()
-        problems = {name: f"the archive {name} is not trusted: {why}" for name, why in listing.untrusted.items()}
+        problems = {name: f"the archive {name} is not trusted: {reason}" for name, reason in listing.untrusted.items()}
         bases = [(record, record.base) for records in listing.streams.values() for record in records if record.base]
         present = self._present([base for _, base in bases])
         for record, base in bases:

@@ -1,8 +1,11 @@
-"""The records of continuous archiving, and what follows from them: recovery windows, gaps and retention.
+"""The signed records of continuous archiving, their storage, and the recovery windows that follow from them.
 
 A *stream* is one PostgreSQL server with its standbys. A *chain* is a part of a stream whose WAL was received without a
 break, possibly across failovers. Segment names are unique only within a chain. A *window* is the period to which one
 base backup can be recovered.
+
+Each archive carries its record, compressed and signed, in its comment. The record has the archive's name and the
+SHA-256 of the data, so archives can be neither forged nor swapped.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class WalRecord(Model):
     size: int
     sha256: str
     databases: dict[str, str] = Field(default_factory=dict)
-    """The name on the server of each source."""
+    """The database name for each source name."""
     files: dict[str, int] = Field(default_factory=dict)
     """The segments in the order of the archive, with their sizes without trailing zeros."""
     marks: tuple[WalMark, ...] = ()
@@ -63,7 +66,7 @@ class RecoveryWindow:
     base: BaseBackup
     marks: tuple[WalMark, ...]
     broken: bool
-    """Whether the chain goes on, but segments are missing."""
+    """Whether the chain continues after missing segments."""
 
     @property
     def start(self) -> datetime:
@@ -140,7 +143,7 @@ def periods(windows: Iterable[RecoveryWindow]) -> list[tuple[str, str]]:
 
 
 def resume_segment(records: Sequence[WalRecord], chain: str, now: WalMark) -> int | None:
-    """Return the segment with which a server continues a chain, or None if its history is another one."""
+    """Return the segment with which a server continues a chain, or None if its history has diverged."""
     marks = chain_marks(records, chain)
     if not marks:
         return None

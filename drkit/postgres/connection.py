@@ -125,9 +125,8 @@ def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.C
 
 
 def _backend_pid(connection: psycopg.Connection[Any]) -> int:
-    row = connection.execute("select pg_catalog.pg_backend_pid()").fetchone()
-    assert row is not None  # noqa: S101 - a function call has one row
-    return int(row[0])
+    ((pid,),) = connection.execute("select pg_catalog.pg_backend_pid()")
+    return int(pid)
 
 
 def parse_dsn(text: str, setting: str) -> Dsn:

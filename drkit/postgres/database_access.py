@@ -95,12 +95,11 @@ class PsycopgSession:
         except psycopg.Error as error:
             raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
 
-    def scan(self, scans: Sequence[TableScan]) -> None:
+    def scan(self, scan: TableScan) -> None:
         import psycopg  # noqa: PLC0415 - slow import
 
         try:
-            for scan in scans:
-                _scan(self._connection.pgconn, scan)
+            _scan(self._connection.pgconn, scan)
         except psycopg.Error as error:
             raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
 
@@ -114,10 +113,7 @@ class PsycopgSession:
 
 def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
     """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
-    from psycopg import (  # noqa: PLC0415 - slow to import
-        errors,
-        pq,
-    )
+    from psycopg import errors, pq  # noqa: PLC0415 - slow import
 
     def wait(event: int) -> None:
         poll = select.poll()

@@ -1,6 +1,7 @@
 """Stream a database with pg_dump, and take its fingerprint from that stream.
 
-The catalog, read in the dump's snapshot, tells independently which tables and sequences the stream must contain.
+The catalog, read in the dump's snapshot, is an independent list of the tables and sequences that the stream must
+contain.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class TablesBusy(StartAgain):
 class DumpFacts:
     """The metadata of a dump, as stored in the descriptor."""
 
-    proof: fingerprints.Fingerprint
+    fingerprint: fingerprints.Fingerprint
     versions: dict[str, Any]
     roles: list[str]
     encoding: str
@@ -126,7 +127,7 @@ class DatabaseDump:
                 f" install the matching programs (Debian: postgresql-client-{server.major})"
             )
         return DumpFacts(
-            proof=self._fingerprint,
+            fingerprint=self._fingerprint,
             versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
             roles=self._roles,
             encoding=server.encoding,
@@ -181,7 +182,7 @@ class DatabaseDump:
             raise self._classify_error(error) from None
 
     def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> fingerprints.Fingerprint:
-        """Pass the dump on, and return its tables and sequences, or nothing if its format is unknown."""
+        """Forward the dump and return its tables and sequences, or an empty fingerprint for an unknown format."""
         blocks = _pass_on(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
         try:
@@ -204,8 +205,8 @@ class DatabaseDump:
         data = (entry for entry in toc.entries if entry.kind == dump_format.TABLE_DATA)
         names = {entry.id: expected[entry.oid] for entry in data if entry.oid in expected}
         by_id = {number: totals[name] for number, name in names.items()}
-        found = reader.count_rows(by_id) if directory is None else _count_files(toc, directory, by_id)
-        if missing := set(expected.values()).difference(names.get(number) for number in found):
+        dumped_ids = reader.count_rows(by_id) if directory is None else _count_files(toc, directory, by_id)
+        if missing := set(expected.values()).difference(names.get(number) for number in dumped_ids):
             raise InvalidDump(f"tables are missing: {', '.join(sorted(missing))}")
         return fingerprints.table_fingerprints(self._tables, totals)
 

@@ -213,10 +213,10 @@ class DumpReader:
 
     def count_rows(self, totals: Mapping[int, RowTotals]) -> set[int]:
         """Read the data after the TOC into the totals, by entry id. Return the ids that have data."""
-        found = set()
+        entry_ids = set()
         while self._position < len(self._buffer) or self._next_block():
             kind, number = self._take(1)[0], self._integer()
-            found.add(number)
+            entry_ids.add(number)
             if kind == _LARGE_OBJECTS_BLOCK:
                 while self._integer():
                     self._skip_chunks()
@@ -224,7 +224,7 @@ class DumpReader:
                 add_rows(self._row_chunks(totals[number]), totals[number])
             else:
                 self._skip_chunks()
-        return found
+        return entry_ids
 
     def _skip_chunks(self) -> None:
         while size := self._integer():

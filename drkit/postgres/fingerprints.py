@@ -4,6 +4,10 @@ A query on another role's table is not safe, not even ``select count(*)``: the p
 index expressions, predicates and statistics, and calls the owner's functions with the session's privileges. Checking
 for such objects first does not help, since the owner can add an index at any moment. ``COPY table TO`` is not planned,
 applies no casts and refuses views. A backup counts the rows in pg_dump's output, and reads no table itself.
+
+The rows of materialized views are not in a dump, and only a query can read them. A backup therefore skips views that
+have such code. Since the owner can add it at any moment, a superuser runs the query in a temporary SECURITY DEFINER
+function of that owner, in which PostgreSQL forbids changing the role, and rolls back.
 """
 
 from __future__ import annotations
@@ -71,7 +75,7 @@ def take_fingerprint(
     """
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
     if original is not None:
-        tables = [_as_dumped(table, original["proof"]["tables"].get(table.name, {})) for table in tables]
+        tables = [_as_dumped(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables]
         encoding = original["encoding"]
     totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
@@ -80,8 +84,8 @@ def take_fingerprint(
         for table in readable
         if content or table.has_planned_code
     }
-    for scan in scans.values():  # one at a time: psql would not read further statements while its output is unread
-        session.scan([scan])
+    for scan in scans.values():
+        session.scan(scan)
     for batch in batches([table.name for table in readable if table.name not in scans]):
         queries = (f"select {index}, count(*) from only {name}" for index, name in enumerate(batch))  # noqa: S608 - quoted by the server
         for index, rows in session.execute(" union all ".join(queries)):
@@ -132,7 +136,7 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
     Args:
         missing: the tables and sequences whose data was refused, which has been reported already.
     """
-    expected = details["proof"]
+    expected = details["fingerprint"]
     content = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
     session.execute(set_statement(details["session"], local=False))
@@ -152,7 +156,7 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
 
 def compare_restored_views(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
     """Return warnings about the materialized views of a restored database. Call ``compare_restored`` first."""
-    views = details.get("proof", {}).get("materialized_views")
+    views = details.get("fingerprint", {}).get("materialized_views")
     if not views:
         return []
     prepare_session(session)

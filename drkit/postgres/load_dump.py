@@ -1,7 +1,11 @@
 """Load a dump: in one transaction, or in sections that restore everything that PostgreSQL accepts.
 
 The sections are tables, rows, indexes (with ``pg_restore --jobs``) and the rest. Rows are streamed, so no unencrypted
-copy is written to disk. If constraints reject rows, the rows are loaded first and the constraints are added afterwards.
+copy is written to disk.
+
+PostgreSQL never rechecks stored rows, so a working database can hold rows that it would not accept today. A check may
+also read a table that is loaded later. Constraints that reject rows are therefore removed for the load and added
+afterwards.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these row
 
 @dataclass(frozen=True, kw_only=True)
 class RefusedObject:
-    """Something that PostgreSQL did not restore, with its reason and the statement to repeat."""
+    """An object that PostgreSQL did not restore, with the reason and the statement to repeat."""
 
     what: str
     reason: str
@@ -84,7 +88,7 @@ class DumpLoad:
         self._entries = {entry.id: entry for entry in dump.toc.entries}
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
-        tables = details["proof"]["tables"]
+        tables = details["fingerprint"]["tables"]
         self._plain_tables = {split_identifiers(name): name for name in tables if "partition_of" not in tables[name]}
         missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
         self.result = LoadResult(
@@ -192,13 +196,13 @@ class DumpLoad:
 
     def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
         """Restore the entries of these kinds, and return all entries that remain, including the refused ones."""
-        chosen = [self._adapt(entry) for entry in entries if entry.kind in kinds]
-        if min(jobs, len(chosen)) <= 1:
+        parallel_entries = [self._adapt(entry) for entry in entries if entry.kind in kinds]
+        if min(jobs, len(parallel_entries)) <= 1:
             return entries
         # The tables are not created again. pg_restore needs their entries to avoid lock conflicts between its jobs.
         tables = [entry for entry in self._section(PRE_DATA) if entry.kind == "TABLE"]
         options = (f"--jobs={jobs}", "--section=data", "--section=post-data")
-        status, stderr = self._dump.run(self._program, [*tables, *chosen], *options, parallel=True)
+        status, stderr = self._dump.run(self._program, [*tables, *parallel_entries], *options, parallel=True)
         pg_restore.require_completed(status, stderr)
         refused = pg_restore.refused_ids(stderr)
         return [entry for entry in entries if entry.kind not in kinds or entry.id in refused]
@@ -207,7 +211,7 @@ class DumpLoad:
         return self._entries.get(error.entry_id or 0)
 
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Load refused tables again without what rejected their rows, and return the errors that remain."""
+        """Reload refused tables without the definitions that rejected their rows, and return the remaining errors."""
         row_errors = [error for error in errors if (entry := self._entry(error)) and entry.kind == TABLE_DATA]
         others = [error for error in errors if error not in row_errors]
         removed: list[tuple[row_obstacles.RowObstacle, TocEntry]] = []
@@ -254,7 +258,7 @@ class DumpLoad:
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
         if entry.kind in (TABLE_DATA, SEQUENCE_SET):
-            recorded = self._details["proof"]["tables" if entry.kind == TABLE_DATA else "sequences"]
+            recorded = self._details["fingerprint"]["tables" if entry.kind == TABLE_DATA else "sequences"]
             self.result.missing += [key for key in recorded if split_identifiers(key) == self._toc.name(entry)]
         if entry.kind == TABLE_DATA:
             statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"

@@ -38,7 +38,11 @@ def can_lock_schemas(session: SqlSession) -> bool:
 
 
 def lock_names(session: SqlSession, *, schemas: bool) -> list[str]:
-    """Lock all dumped tables and sequences, and return the names that no longer mean the snapshot's object.
+    """Lock all dumped tables and sequences, and return the names that no longer refer to the snapshot's object.
+
+    pg_dump lists objects in the snapshot but reads them by name, and a name resolves to the newest object. It reads
+    sequences with a query. An owner who puts an indexed table in a sequence's place, by renaming the sequence or its
+    schema, would have the index's expressions evaluated with the privileges of the backup.
 
     Args:
         schemas: also lock the schemas that roles other than superusers can rename. See ``can_lock_schemas``.

@@ -44,7 +44,7 @@ _SERVER_FAILURE = re.compile(
     r"|ERROR:  (out of memory|canceling statement|could not (extend|write|read|fsync|resize|create file)))",
     re.MULTILINE,
 )
-"""Errors that say nothing about the object. They fail the load, which can then be resumed."""
+"""Errors of the server rather than of one object. They fail the load, which can then be resumed."""
 _UNKNOWN_TO_OLDER_SERVERS = "SET transaction_timeout = 0;"
 
 

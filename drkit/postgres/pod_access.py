@@ -10,10 +10,11 @@ from __future__ import annotations
 import os
 import secrets
 import select
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Self
 
+from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import sql_session
@@ -24,7 +25,7 @@ from drkit.postgres.roles import Globals
 from drkit.postgres.sql_session import StatementFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
     from drkit.cluster.kube.api import PodExecutor, PodProcess
@@ -48,7 +49,6 @@ printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
 exec cat >/dev/null
 """
 
-CONTAINER = "postgres"
 _SOCKET_DIRECTORY = "/controller/run"
 _USER = "postgres"
 _SAFE_OPTIONS = " ".join(
@@ -148,7 +148,7 @@ class PodDatabase:
         argv = [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
         with ExitStack() as stack:
             running = stack.enter_context(self._execute(terminate_on_eof(argv), stdin=True))
-            session = sql_session.PsqlSession(running, running.abort, stack.pop_all().close)
+            session = sql_session.PsqlSession(running, stack.pop_all().close)
         try:
             session.execute("set search_path = ''; set timezone = 'UTC'")
             session.execute(_ENABLE_CONNECTION_CHECK)
@@ -162,17 +162,13 @@ class PodDatabase:
             raise
         return session
 
-    @contextmanager
-    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[PodProcess]:  # noqa: ARG002 - the pod's pg_dump always matches
-        argv = self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments)
-        with self._execute(argv) as running:
-            yield running
+    def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[PodProcess]:  # noqa: ARG002 - the pod's pg_dump always matches
+        return self._execute(self._client_command("pg_dump", "--format=custom", "--compress=0", *arguments))
 
     def globals(self) -> Globals:
         """Dump the server's roles, including password hashes."""
-        with self._execute(
-            self._client_command("pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password")
-        ) as running:
+        argv = self._client_command("pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password")
+        with self._execute(argv) as running:
             script = bytearray()
             while block := os.read(running.fileno(), _BLOCK):
                 script += block

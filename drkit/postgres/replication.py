@@ -43,15 +43,8 @@ _COMMIT = "select txid_current()"
 """Writes a commit record with a timestamp, and changes no data."""
 _OUTPUT_SETTINGS = frozenset(
     {"TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config", "search_path"}
-    | {
-        "lc_monetary",
-        "lc_numeric",
-        "lc_time",
-        "timezone_abbreviations",
-        "extra_float_digits",
-        "bytea_output",
-        "xmlbinary",
-    }
+    | {"lc_monetary", "lc_numeric", "lc_time"}
+    | {"timezone_abbreviations", "extra_float_digits", "bytea_output", "xmlbinary"}
 )
 
 
@@ -77,7 +70,7 @@ class WalMark(Model):
         return (self.lsn - 1) // self.segment_bytes
 
     def segment_name(self, number: int) -> str:
-        """Return a segment's file name on the way to this mark. A new timeline starts with a copy of its segment."""
+        """Return a segment's file name in this mark's history. A new timeline starts with a copy of its segment."""
         timeline = next((old for old, end in self.history if number < end // self.segment_bytes), self.timeline)
         high, low = divmod(number, 2**32 // self.segment_bytes)
         return f"{timeline:08X}{high:08X}{low:08X}"
@@ -130,7 +123,7 @@ class WalPrimary:
             with replace(self.dsn, parameters={**_CONNECTION_DEFAULTS, **self.dsn.parameters}).connect() as connection:
                 connection.execute("set datestyle = 'ISO'; set timezone = 'UTC'; set synchronous_commit = local")
                 yield connection
-        except (psycopg.Error, ValueError, TypeError, LookupError) as error:  # or the answer is malformed
+        except (psycopg.Error, ValueError, TypeError, LookupError) as error:  # the last three: a malformed result
             raise SourceFailed(
                 f"{self.label}: {process.tail(str(error))}",
                 "the role needs the REPLICATION attribute and a replication line in pg_hba.conf; test it: drkit check",

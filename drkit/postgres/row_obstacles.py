@@ -49,13 +49,13 @@ _ADD_CONSTRAINT = re.compile(r'(ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT ((?:"
 
 @dataclass(frozen=True, kw_only=True)
 class RowObstacle:
-    """A definition that was removed, with the statements that restore it."""
+    """A constraint or generated column that was removed for a load, with the statements that restore it."""
 
     name: str
     add: str
     comment: str
-    lost_because: str
-    """The error for which a generated column was given up; empty for a constraint."""
+    generation_error: str
+    """The error that a generated column's expression raised; empty for a constraint."""
 
 
 def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, last_resort: bool) -> list[RowObstacle]:
@@ -70,7 +70,7 @@ def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, 
         table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
     )
     return [
-        RowObstacle(name=name, add=add, comment=comment, lost_because=reason if last_resort else "")
+        RowObstacle(name=name, add=add, comment=comment, generation_error=reason if last_resort else "")
         for name, drop, add, comment in session.execute(query).fetchall()
         if not try_statement(session, drop)
     ]
@@ -78,8 +78,8 @@ def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, 
 
 def add_again(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> tuple[str, str] | None:
     """Restore a removed definition. If that fails, return the reason and the statement to repeat."""
-    if obstacle.lost_because:
-        return obstacle.lost_because, obstacle.add
+    if obstacle.generation_error:
+        return obstacle.generation_error, obstacle.add
     session.execute("begin")
     session.execute(set_settings)
     reason = try_statement(session, obstacle.add)

@@ -29,7 +29,6 @@ SERIALIZATION_FAILURE = "40001"
 DEADLOCK = "40P01"
 OBJECT_IN_USE = "55006"
 DUPLICATE_DATABASE = "42P04"
-DUPLICATE_OBJECT = "42710"
 WRONG_OBJECT_TYPE = "42809"
 INVALID_PARAMETER_VALUE = "22023"
 UNTRANSLATABLE_CHARACTER = "22P05"
@@ -138,8 +137,8 @@ class TableScan(RowTotals):
 class ManagedSession(SqlSession, Protocol):
     """A session that drkit opens and closes. Failures raise ``StatementFailed``."""
 
-    def scan(self, scans: Sequence[TableScan]) -> None:
-        """Run COPY TO statements and record their totals."""
+    def scan(self, scan: TableScan) -> None:
+        """Run a COPY TO statement and record its totals."""
         ...
 
     def cancel(self) -> None:
@@ -244,12 +243,11 @@ class PsqlSession:
 
     Args:
         running: a psql started with ``PSQL_ARGUMENTS``.
-        abort: drops the connection, from any thread.
         cleanup: terminates psql and releases its resources.
     """
 
-    def __init__(self, running: PodProcess, abort: Callable[[], None], cleanup: Callable[[], None]) -> None:
-        self._running, self._abort, self._cleanup = running, abort, cleanup
+    def __init__(self, running: PodProcess, cleanup: Callable[[], None]) -> None:
+        self._running, self._cleanup = running, cleanup
         self._lines: deque[bytes] = deque()
         self._rest: list[bytes] = []
         self._bytes_left = math.inf
@@ -264,20 +262,14 @@ class PsqlSession:
         self._check_status(line, marker)
         return BufferedRows(rows)
 
-    def scan(self, scans: Sequence[TableScan]) -> None:
-        """Run COPY TO statements in one round trip and record their totals.
-
-        Raises:
-            StatementFailed: the server refused one, or psql has ended. The session is unusable afterwards.
-        """
+    def scan(self, scan: TableScan) -> None:
         marker = f"drkit-{secrets.token_hex(16)}"
         end = marker.encode()
-        self._send("".join(psql_script(scan.statement, marker) for scan in scans))
-        for scan in scans:
-            self._bytes_left = math.inf  # tables have any size, and their rows are not kept
-            while not (line := self._read_raw_line()).startswith(end):
-                scan.add([line + b"\n"])
-            self._check_status(line.decode(), marker)
+        self._bytes_left = math.inf  # tables have any size, and their rows are not buffered
+        self._send(psql_script(scan.statement, marker))
+        while not (line := self._read_raw_line()).startswith(end):
+            scan.add([line + b"\n"])
+        self._check_status(line.decode(), marker)
 
     def _send(self, text: str) -> None:
         try:
@@ -293,7 +285,7 @@ class PsqlSession:
 
     def cancel(self) -> None:
         """Terminate psql, which cancels the running statement."""
-        self._abort()
+        self._running.abort()
 
     def close(self) -> None:
         self._cleanup()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
     from drkit.postgres.sql_session import SqlSession
 
@@ -130,30 +130,28 @@ class ServerFacts:
 
 def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
     """Query the server's facts outside a transaction. ``now`` is the local Unix time."""
-    row = session.execute(
+    ((server_version, major, encoding, server_time, disk_bytes),) = session.execute(
         """select current_setting('server_version'), current_setting('server_version_num')::int / 10000,
                   pg_catalog.pg_encoding_to_char(encoding),
                   extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
              from pg_catalog.pg_database where datname = current_database()"""
-    ).fetchone()
-    assert row is not None  # noqa: S101 - the current database always exists
+    )
     extensions = session.execute("select extname, extversion from pg_catalog.pg_extension order by 1").fetchall()
     return ServerFacts(
-        version=str(row[0]).split()[0],
-        major=int(row[1]),
-        encoding=str(row[2]),
-        disk_bytes=int(row[4]),
+        version=str(server_version).split()[0],
+        major=int(major),
+        encoding=str(encoding),
+        disk_bytes=int(disk_bytes),
         extensions={str(name): str(version) for name, version in extensions},
         identity=_system_identifier(session),
-        clock_offset_seconds=float(row[3]) - now,
+        clock_offset_seconds=float(server_time) - now,
     )
 
 
 def read_output_settings(session: SqlSession) -> dict[str, str]:
     """Return the settings that affect a dump's text and that pg_dump does not set itself."""
     names = ("bytea_output", "xmlbinary", "lc_monetary")
-    row = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names)).fetchone()
-    assert row is not None  # noqa: S101 - an expression has one row
+    (row,) = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names))
     return dict(zip(names, map(str, row), strict=True))
 
 
@@ -241,13 +239,11 @@ def list_required_roles(session: SqlSession) -> list[str]:
 
 def read_properties(session: SqlSession) -> Properties:
     """Return the current database's properties. Uses JSON because the catalog's columns vary by version."""
-    row = session.execute(
+    ((catalog, owner, comment),) = session.execute(
         """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
                   pg_catalog.shobj_description(d.oid, 'pg_database')
              from pg_catalog.pg_database d where d.datname = current_database()"""
-    ).fetchone()
-    assert row is not None  # noqa: S101 - the current database always exists
-    catalog, owner, comment = row
+    )
     privileges = session.execute(
         """select case a.grantee when 0 then null else pg_catalog.pg_get_userbyid(a.grantee) end,
                   a.privilege_type, a.is_grantable
@@ -270,7 +266,7 @@ def read_properties(session: SqlSession) -> Properties:
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
         "privileges": None if catalog["datacl"] is None else [list(grant) for grant in privileges],
-        "settings": [[role, kept] for role, values in settings if (kept := sorted({*values} - {FINAL_SETTING}))],
+        "settings": [[role, own] for role, values in settings if (own := sorted({*values} - {FINAL_SETTING}))],
     }
 
 
@@ -341,7 +337,7 @@ def parse_list_setting(text: str) -> list[str]:
 
 def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
     """Describe the properties of a restored database that differ from the original."""
-    compared: Iterable[str] = ("owner", "provider", "collate", "ctype", "locale", *_ALTERABLE_PROPERTIES)
+    compared = ("owner", "provider", "collate", "ctype", "locale", *_ALTERABLE_PROPERTIES)
     return [
         f"{name} is {current[name]!r}, was {original[name]!r}" for name in compared if original[name] != current[name]
     ]

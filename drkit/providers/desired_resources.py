@@ -12,25 +12,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from hcloud.firewalls import FirewallRule
+    from hcloud.networks import NetworkRoute, NetworkSubnet
+
 
 _RESTORE_ID = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 SERVER, AGENT = "server", "agent"
-
-
-@dataclass(frozen=True)
-class Subnet:
-    """An address range of a network, in one network zone."""
-
-    ip_range: str
-    zone: str
-
-
-@dataclass(frozen=True)
-class NetworkRoute:
-    """A static route of a private network."""
-
-    destination: str
-    gateway: str
 
 
 @dataclass(frozen=True)
@@ -40,27 +27,15 @@ class DesiredNetwork:
     name: str
     ip_range: str = ""
     """Empty if unknown. The network must then exist already."""
-    subnets: tuple[Subnet, ...] = ()
+    subnets: tuple[NetworkSubnet, ...] = ()
     routes: tuple[NetworkRoute, ...] = ()
-    vswitches: tuple[tuple[str, int | None], ...] = ()
-    """Range and vSwitch id of the subnets that a restore does not recreate."""
+    vswitches: tuple[NetworkSubnet, ...] = ()
+    """The subnets of dedicated servers. A vSwitch cannot be ordered through the API, so they are not recreated."""
 
     @property
     def nat_gateway(self) -> str | None:
         """The address that the network sends traffic for the internet to."""
         return next((route.gateway for route in self.routes if route.destination == "0.0.0.0/0"), None)
-
-
-@dataclass(frozen=True)
-class FirewallRule:
-    """Traffic that a firewall allows."""
-
-    direction: str
-    protocol: str
-    port: str | None = None
-    source_ips: tuple[str, ...] = ()
-    destination_ips: tuple[str, ...] = ()
-    description: str | None = None
 
 
 @dataclass(frozen=True)
@@ -129,34 +104,11 @@ class OldServer:
 
 
 @dataclass(frozen=True)
-class BalancerHealthCheck:
-    """A load balancer's health check. Times are in seconds."""
-
-    protocol: str
-    port: int
-    interval: int = 15
-    timeout: int = 10
-    retries: int = 3
-    http: Mapping[str, Any] | None = None
-
-
-@dataclass(frozen=True)
-class BalancerService:
-    """A port of a load balancer. ``http`` holds the API's HTTP settings, including certificates."""
-
-    protocol: str
-    listen_port: int
-    destination_port: int
-    check: BalancerHealthCheck
-    proxyprotocol: bool = False
-    http: Mapping[str, Any] | None = None
-
-
-@dataclass(frozen=True)
 class DesiredLoadBalancer:
     """A load balancer. An existing one with this name is adopted with its address, services and type.
 
     Attributes:
+        services: the API request body of each port.
         targets: names of the new servers that receive traffic.
         selector: the label selector of the old targets. Empty if they were listed individually.
         private: whether targets are reached by their private addresses.
@@ -170,7 +122,7 @@ class DesiredLoadBalancer:
     """The load balancer type. If empty, the load balancer must exist already."""
     location: str = ""
     algorithm: str = "round_robin"
-    services: tuple[BalancerService, ...] = ()
+    services: tuple[Mapping[str, Any], ...] = ()
     targets: tuple[str, ...] = ()
     selector: str = ""
     private: bool = False

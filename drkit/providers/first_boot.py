@@ -38,10 +38,12 @@ if TYPE_CHECKING:
 
 KEY_TYPE = "ssh-ed25519"
 HOST_KEY_LABEL = "drkit-host-key"
-BOOTSTRAP_KEY_LABEL = "drkit-first-key"
+BOOTSTRAP_KEY_LABEL = "drkit-bootstrap-key"
 """Holds the key from ``user_data`` until the server is known to use its own."""
 
 _KEY_BYTES = 32
+_WIRE_PREFIX = len(KEY_TYPE).to_bytes(4) + KEY_TYPE.encode() + _KEY_BYTES.to_bytes(4)
+"""The bytes that precede the raw key in the SSH wire format (RFC 8709)."""
 _PADDING = "k"
 """Wraps the base64 text, because a label value must start and end with a letter or digit."""
 _LABEL_VALUE = re.compile(rf"{_PADDING}[A-Za-z0-9_-]{{43}}{_PADDING}")
@@ -50,28 +52,28 @@ _SCRIPT_TIMEOUT_SECONDS = 60.0
 # Find sshd's Ed25519 key file and its current public key. In all scripts, "$1" is the public bootstrap key.
 _FIND_KEY_SCRIPT = """set -eu
 file=$(/usr/sbin/sshd -T | awk '$1 == "hostkey" && $2 ~ /ed25519/ {print $2; exit}')
-now=$(ssh-keygen -y -f "$file" | cut -d ' ' -f 1,2)
+current=$(ssh-keygen -y -f "$file" | cut -d ' ' -f 1,2)
 """
 _GENERATE_KEY_SCRIPT = (
     _FIND_KEY_SCRIPT
-    + """if [ "$now" = "$1" ]; then
+    + """if [ "$current" = "$1" ]; then
     if [ ! -s "$file.next" ]; then
-        rm -f "$file.making" "$file.making.pub"
-        ssh-keygen -q -t ed25519 -N '' -C "$(hostname)" -f "$file.making"
-        mv "$file.making" "$file.next"
+        rm -f "$file.tmp" "$file.tmp.pub"
+        ssh-keygen -q -t ed25519 -N '' -C "$(hostname)" -f "$file.tmp"
+        mv "$file.tmp" "$file.next"
     fi
-    now=$(ssh-keygen -y -f "$file.next" | cut -d ' ' -f 1,2)
+    current=$(ssh-keygen -y -f "$file.next" | cut -d ' ' -f 1,2)
 fi
-echo "$now"
+echo "$current"
 """
 )
 _SWITCH_KEY_SCRIPT = (
     _FIND_KEY_SCRIPT
-    + """if [ "$now" = "$1" ]; then
+    + """if [ "$current" = "$1" ]; then
     ssh-keygen -y -f "$file.next" >"$file.pub"
     sync
     mv "$file.next" "$file"
-    rm -f "$file.making.pub"
+    rm -f "$file.tmp.pub"
 fi
 systemctl reload ssh.service || systemctl reload sshd.service
 """
@@ -145,7 +147,7 @@ def key_to_label(public: str) -> str:
     """Encode a public key as a label value. Raises ``ValueError`` unless it is an Ed25519 key."""
     kind, _, rest = public.partition(" ")
     blob = base64.b64decode(rest.split()[0], validate=True)
-    if kind != KEY_TYPE or len(blob) != _prefix_length() + _KEY_BYTES:
+    if kind != KEY_TYPE or len(blob) != len(_WIRE_PREFIX) + _KEY_BYTES:
         raise ValueError(f"{public!r} is not an {KEY_TYPE} key")
     raw = blob[-_KEY_BYTES:]
     return _PADDING + base64.urlsafe_b64encode(raw).decode().rstrip("=") + _PADDING
@@ -156,7 +158,7 @@ def key_from_label(value: str) -> str:
     if not _LABEL_VALUE.fullmatch(value):
         raise ValueError(f"{value!r} is not a host key")
     raw = base64.urlsafe_b64decode(value[1:-1] + "=")
-    return f"{KEY_TYPE} {base64.b64encode(_prefix() + raw).decode()}"
+    return f"{KEY_TYPE} {base64.b64encode(_WIRE_PREFIX + raw).decode()}"
 
 
 def host_keys_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
@@ -168,15 +170,6 @@ def host_keys_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:
 def host_key_labels(keys: Sequence[str]) -> dict[str, str]:
     """Return the labels for a server's own key, optionally followed by its bootstrap key."""
     return {name: key_to_label(key) for name, key in zip((HOST_KEY_LABEL, BOOTSTRAP_KEY_LABEL), keys, strict=False)}
-
-
-def _prefix() -> bytes:
-    """Return the bytes that precede the raw key in the SSH wire format (RFC 8709)."""
-    return len(KEY_TYPE).to_bytes(4, "big") + KEY_TYPE.encode() + _KEY_BYTES.to_bytes(4, "big")
-
-
-def _prefix_length() -> int:
-    return len(_prefix())
 
 
 def replace_bootstrap_key(

@@ -1,4 +1,4 @@
-"""Names and labels of the resources that a restore creates or changes. Pure."""
+"""Names and labels of the resources that a restore creates or changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The interface through which a restore creates or adopts servers and related resources."""
+"""The interface through which a restore creates or adopts resources, with its requests and results.
+
+The terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/). Other providers translate or reject them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ if TYPE_CHECKING:
     from drkit.providers.desired_resources import DesiredResources
 
 
-CREATED, ADOPTED, REMOVED, REVERTED, RETAINED = "made", "adopted", "removed", "put back", "left"
+CREATED, ADOPTED, REMOVED, REVERTED, RETAINED = "created", "adopted", "removed", "reverted", "retained"
 HEALTHY, UNHEALTHY, UNKNOWN = "healthy", "unhealthy", "unknown"
 SSH_PORT = 22
 

@@ -1,4 +1,4 @@
-"""Planning of a restore's resources from the backed-up topology and the target's settings. Pure.
+"""Planning of a restore's resources from the backed-up topology and the target's settings.
 
 The topology contains unmodified documents of the Hetzner Cloud API (https://docs.hetzner.cloud/).
 """
@@ -14,20 +14,15 @@ from drkit.providers import naming
 from drkit.providers.desired_resources import (
     AGENT,
     SERVER,
-    BalancerHealthCheck,
-    BalancerService,
     DesiredFirewall,
     DesiredFloatingIp,
     DesiredLoadBalancer,
     DesiredNetwork,
     DesiredResources,
     DesiredServer,
-    FirewallRule,
-    NetworkRoute,
     OldServer,
     ServerFallback,
     SshKey,
-    Subnet,
 )
 from drkit.providers.hetzner import project
 
@@ -56,40 +51,23 @@ def server_location(raw: Raw) -> Raw:
 
 def parse_network(raw: Raw) -> DesiredNetwork:
     """Convert an API document into a desired network."""
+    from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - takes 0.3 s to import
+
+    subnets = [NetworkSubnet.from_dict(subnet) for subnet in raw.get("subnets", ())]
     return DesiredNetwork(
-        raw["name"],
-        raw["ip_range"],
-        tuple(
-            Subnet(subnet["ip_range"], subnet["network_zone"])
-            for subnet in raw.get("subnets", ())
-            # A vSwitch connects dedicated servers and cannot be ordered through this API.
-            if subnet["type"] != "vswitch"
-        ),
-        tuple(NetworkRoute(route["destination"], route["gateway"]) for route in raw.get("routes", ())),
-        tuple(
-            (subnet["ip_range"], subnet.get("vswitch_id"))
-            for subnet in raw.get("subnets", ())
-            if subnet["type"] == "vswitch"
-        ),
+        name=raw["name"],
+        ip_range=raw["ip_range"],
+        subnets=tuple(subnet for subnet in subnets if subnet.type != "vswitch"),
+        routes=tuple(NetworkRoute.from_dict(route) for route in raw.get("routes", ())),
+        vswitches=tuple(subnet for subnet in subnets if subnet.type == "vswitch"),
     )
 
 
 def parse_firewall(raw: Raw) -> DesiredFirewall:
     """Convert an API document into a desired firewall."""
-    return DesiredFirewall(
-        raw["name"],
-        tuple(
-            FirewallRule(
-                rule["direction"],
-                rule["protocol"],
-                rule.get("port"),
-                tuple(rule.get("source_ips") or ()),
-                tuple(rule.get("destination_ips") or ()),
-                rule.get("description"),
-            )
-            for rule in raw.get("rules", ())
-        ),
-    )
+    from hcloud.firewalls import FirewallRule  # noqa: PLC0415 - takes 0.3 s to import
+
+    return DesiredFirewall(raw["name"], tuple(FirewallRule.from_dict(rule) for rule in raw.get("rules", ())))
 
 
 def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, ...]) -> DesiredLoadBalancer:
@@ -102,7 +80,7 @@ def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, 
         kind=(raw.get("load_balancer_type") or {}).get("name", ""),
         location=new_location or (raw.get("location") or {}).get("name", ""),
         algorithm=(raw.get("algorithm") or {}).get("type", "round_robin"),
-        services=tuple(_parse_service(service) for service in raw.get("services", ())),
+        services=tuple(_service_body(service) for service in raw.get("services", ())),
         targets=targets,
         selector=selectors[0] if selectors else "",
         private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
@@ -118,18 +96,15 @@ def target_ipv6(target: Raw) -> str:
     return address if ":" in address else ""
 
 
-def _parse_service(raw: Raw) -> BalancerService:
-    check = raw["health_check"]
-    return BalancerService(
-        raw["protocol"],
-        raw["listen_port"],
-        raw["destination_port"],
-        BalancerHealthCheck(
-            check["protocol"], check["port"], check["interval"], check["timeout"], check["retries"], check.get("http")
-        ),
-        bool(raw.get("proxyprotocol")),
-        raw.get("http"),
-    )
+def _service_body(raw: Raw) -> Raw:
+    """Return the request that recreates a service. Responses may have a null ``http``, which requests omit."""
+    check = _select_fields(raw["health_check"], "protocol", "port", "interval", "timeout", "retries", "http")
+    service = _select_fields(raw, "protocol", "listen_port", "destination_port", "http")
+    return {**service, "proxyprotocol": bool(raw.get("proxyprotocol")), "health_check": check}
+
+
+def _select_fields(raw: Raw, *keys: str) -> Raw:
+    return {key: raw[key] for key in keys if raw.get(key) is not None}
 
 
 def plan_resources(
@@ -320,7 +295,7 @@ class _ResourcePlanner:
 
     def _applied_firewalls(self, raw: Raw) -> Iterable[str]:
         for firewall in self._recorded.get("firewalls", ()) if raw else ():
-            if any(_matches_server(resource, raw) for resource in firewall.get("applied_to", ())):
+            if any(project.target_matches(resource, raw) for resource in firewall.get("applied_to", ())):
                 yield str(firewall["name"])
 
     def _placement_group(self, raw: Raw) -> str | None:
@@ -363,7 +338,7 @@ class _ResourcePlanner:
         """Return the replacements of the old targets. Fall back to all agents, then to all servers."""
         targets = raw.get("targets", ())
         matched = [
-            node for node in self._nodes if node.raw and any(_matches_server(target, node.raw) for target in targets)
+            node for node in self._nodes if node.raw and any(project.target_matches(target, node.raw) for target in targets)
         ]
         default = [node for node in self._nodes if node.role == AGENT] or self._nodes
         return tuple(self._names[node.name] for node in matched or default)
@@ -373,16 +348,3 @@ class _ResourcePlanner:
         for address in self._recorded.get("floating_ips", ()):
             if address.get("server") in by_id:
                 yield DesiredFloatingIp(str(address["name"]), self._names[by_id[address["server"]].name])
-
-
-def _matches_server(resource: Raw, server: Raw) -> bool:
-    """Return whether a load balancer's or firewall's target matches the server."""
-    match resource.get("type"):
-        case "server":
-            return bool(resource["server"]["id"] == server["id"])
-        case "label_selector":
-            return project.selector_matches(resource["label_selector"]["selector"], server.get("labels") or {})
-        case "ip":
-            return resource["ip"]["ip"] in project.resource_addresses(server)
-        case _:
-            return False

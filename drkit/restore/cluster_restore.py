@@ -24,7 +24,8 @@ from drkit.restore.image_pulls import report_image_pulls
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
 from drkit.restore.nodes.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
-from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
+from drkit.restore.objects.object_selection import SOURCE
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
 from drkit.restore.servers.infrastructure import load_infrastructure
@@ -146,7 +147,7 @@ def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: E
 def _prefetch(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
     """Read the manifests and the server files from the vaults concurrently."""
     with ThreadPoolExecutor(1, "preflight") as pool:
-        objects = pool.submit(backup.load) if MANIFESTS_SOURCE in context.sources else None
+        objects = pool.submit(backup.load) if SOURCE in context.sources else None
         setups.old_nodes()
         if objects is not None:
             objects.result()
@@ -163,14 +164,16 @@ def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObje
             context.reporter.warn(
                 f"the restore will stop and ask you to run these commands:\n{external_etcd_hint(context, setups)}"
             )
+    if SOURCE in context.sources:
+        _require_compatible_cnpg_clusters(context, backup)
+
+
+def _require_compatible_cnpg_clusters(context: RestoreContext, backup: BackedUpObjects) -> None:
     problems = []
-    for step in context.plan.steps if MANIFESTS_SOURCE in context.sources else ():
-        if step.action == cluster_plan.POSTGRES:
-            cluster = parse_cluster_name(step.details_as(PostgresDetails).cluster)
-            conflicts = cnpg_spec.find_incompatibilities(
-                backup.find_cnpg_cluster(cluster), planned_databases(context, cluster)
-            )
-            problems += [f"{cluster}: {problem}" for problem in conflicts]
+    for details in context.plan.details_of(cluster_plan.POSTGRES, PostgresDetails):
+        cluster = parse_cluster_name(details.cluster)
+        manifest, databases = backup.find_cnpg_cluster(cluster), planned_databases(context, cluster)
+        problems += [f"{cluster}: {problem}" for problem in cnpg_spec.find_incompatibilities(manifest, databases)]
     if problems:
         raise PreflightFailed(
             "\n".join(problems), "change the Cluster before the next backup, or exclude its databases with --only"

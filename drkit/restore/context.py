@@ -50,7 +50,7 @@ def database_hosts(context: RestoreContext) -> tuple[str, ...]:
 
 def retry_command(plan: RestorePlan, source: str) -> str:
     """Return the command that restores one of the plan's sources into the cluster once it runs."""
-    point = "".join(f" --point {planned.point}" for planned in plan.draws_on if planned.source == source)
+    point = "".join(f" --point {planned.point}" for planned in plan.sources if planned.source == source)
     renames = "".join(f" --namespace {old}={new}" for old, new in plan.request.namespaces)
     return f"drkit restore --to {plan.target}{point} --only {source}{renames}"
 

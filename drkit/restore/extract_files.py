@@ -8,7 +8,7 @@ import os
 import posixpath
 import shutil
 import stat
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,7 +23,7 @@ from drkit.points.point import SourceCopies
 from drkit.points.volume_files import ArchiveSubset, read_files
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from drkit.common.progress import Reporter, Task
     from drkit.common.tar import EntryReader, TarEntry, TarInput
@@ -122,33 +122,34 @@ def _extract_manifests(
         read_export.extract_export(reader.read, source.details, path, earlier)
 
 
-def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
+@contextmanager
+def _atomic_directory(path: Path) -> Iterator[Path]:
+    """Yield an empty temporary directory, and rename it to ``path`` on success."""
     partial = path.with_name(f".{path.name}.partial")
     _remove_tree(partial)  # left over from a killed run
+    partial.mkdir(mode=0o700)
     try:
-        with open_checked(vault, source) as reader:
-            unpack_node_files(reader, partial)
+        yield partial
         partial.rename(path)
     finally:
         _remove_tree(partial)
 
 
+def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
+    with _atomic_directory(path) as partial, open_checked(vault, source) as reader:
+        unpack_node_files(reader, partial)
+
+
 def _extract_volume_files(names: Sequence[str], vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
-    """Unpack files, directories and symlinks, without owners and set-id bits. A pod chose their content."""
+    """Unpack files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
     files = read_files(vault, source, names)
     types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
     subset = ArchiveSubset(
         vault, source, {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
     )
-    partial = path.with_name(f".{path.name}.partial")
-    _remove_tree(partial)
-    partial.mkdir(mode=0o700)
-    try:
+    with _atomic_directory(path) as partial:
         argv = ["sh", "-c", _UNPACK_VOLUME, "sh", str(partial.absolute()), *subset.link_targets]
         LocalNode(str(path)).pipe(argv, subset.blocks(), size=subset.size)
-        partial.rename(path)
-    finally:
-        _remove_tree(partial)
 
 
 def _remove_tree(directory: Path) -> None:

@@ -94,12 +94,12 @@ def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
         f"cannot pull the image {image} for {join_truncated(sorted(names), _MAX_PODS)}: {reasons[image]}"
         for image, names in sorted(users.items())
     )
-    # A namespace's owner chooses the image's name, and its registry the message.
+    # Image names and registry messages are untrusted.
     return [printable(line)[:_MAX_LINE] for line in lines]
 
 
 def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:
     for key in ("initContainerStatuses", "containerStatuses"):
         for status in fields.items(pod, "status", key):
-            if waiting := (status.get("state") or {}).get("waiting"):
+            if waiting := fields.mapping(status, "state", "waiting"):
                 yield status.get("image", ""), waiting.get("reason", ""), waiting.get("message", "")

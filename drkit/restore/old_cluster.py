@@ -7,7 +7,6 @@ only if this machine has a route to the address.
 from __future__ import annotations
 
 import http.client
-import ipaddress
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -98,7 +97,7 @@ class OldClusterState:
         responding: the endpoints that responded.
         servers: the old servers as their provider reports them.
         address_reused: whether a new machine has taken over an old address.
-        inconclusive: the endpoints whose silence proves nothing; see ``silence_is_evidence``.
+        inconclusive: the endpoints at which a timeout proves nothing; see ``is_timeout_conclusive``.
         serving: the health endpoints at which a cluster other than the new one responds.
     """
 
@@ -139,9 +138,8 @@ def list_old_endpoints(
             result += [OldEndpoint(member.name, member.address, port, resolved) for port in dict.fromkeys(ports)]
     if parts.hostname:
         balancers = fields.items(topology, "hetzner", "load_balancers")
-        covered = {address for balancer in balancers for address in resource_addresses(balancer)}.union(
-            *(endpoint.addresses for endpoint in result)
-        )
+        covered = {address for balancer in balancers for address in resource_addresses(balancer)}
+        covered.update(*(endpoint.addresses for endpoint in result))
         endpoint = OldEndpoint("", parts.hostname, parts.port or 443, api_addresses)
         if not endpoint.addresses & covered and not any(map(_is_loopback, endpoint.addresses)):
             result.append(endpoint)
@@ -162,7 +160,7 @@ def _as_node(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 def _is_loopback(address: str) -> bool:
     with suppress(ValueError):
-        return ipaddress.ip_address(address).is_loopback
+        return ip_address(address).is_loopback
     return False
 
 
@@ -205,9 +203,8 @@ def objection_to_restore(state: OldClusterState, *, may_switch_off: bool, must_b
         return _describe_alive(unmanaged or state.responding, () if unmanaged else running), POWER_OFF_HINT
     if (state.responding or running) and not may_switch_off:
         answers: tuple[OldEndpoint | HealthEndpoint, ...] = (*state.responding, *state.serving)
-        return _describe_alive(
-            answers, running
-        ), SWITCH_OFF_HINT if answers else f"{SWITCH_OFF_HINT}. The old servers do not respond; {OLD_IS_DEAD_HINT}"
+        hint = SWITCH_OFF_HINT if answers else f"{SWITCH_OFF_HINT}. The old servers do not respond; {OLD_IS_DEAD_HINT}"
+        return _describe_alive(answers, running), hint
     if state.serving and not running:
         return _describe_alive(state.serving, ()), _SERVING_HINT
     if reason := _missing_evidence(state):
@@ -216,13 +213,13 @@ def objection_to_restore(state: OldClusterState, *, may_switch_off: bool, must_b
 
 
 def _missing_evidence(state: OldClusterState) -> str:
-    settled = {server.name for server in state.servers if server.exists or server.off}
-    if settled and len(settled) == len(state.servers):
+    known_to_provider = {server.name for server in state.servers if server.exists or server.off}
+    if known_to_provider and len(known_to_provider) == len(state.servers):
         return ""
     unknown = [
         endpoint
         for endpoint in unfenceable(state.inconclusive, state.servers)
-        if endpoint.node and endpoint.node not in settled
+        if endpoint.node and endpoint.node not in known_to_provider
     ]
     if unknown:
         return f"no answer from {', '.join(map(str, unknown))}, but a missing route or a firewall may be the cause"
@@ -248,10 +245,8 @@ def objection_to_cutover(state: OldClusterState, fenced: Collection[str]) -> tup
 def unfenceable(candidates: Iterable[OldEndpoint], servers: Iterable[OldServerStatus]) -> tuple[OldEndpoint, ...]:
     """Return the endpoints that belong to no server that the provider can power off."""
     existing = [server for server in servers if server.exists]
-    names, managed = (
-        {server.name for server in existing},
-        {address for server in existing for address in server.addresses},
-    )
+    names = {server.name for server in existing}
+    managed = {address for server in existing for address in server.addresses}
     return tuple(endpoint for endpoint in candidates if endpoint.node not in names and not endpoint.addresses & managed)
 
 
@@ -277,7 +272,7 @@ def check_health_url(url: str, address: str) -> str:
 def probe_health_urls(urls: Iterable[str]) -> tuple[HealthEndpoint, ...]:
     """Return the endpoints at which a cluster answers users now, healthy or not.
 
-    Statuses from 502 up do not count: load balancers and CDNs send them when the cluster behind them is gone.
+    Statuses from 502 up do not count: load balancers and CDNs send them when the cluster behind them is down.
     """
     with ThreadPoolExecutor(16, "health") as pool:
         candidates = [endpoint for resolved in pool.map(_resolve_url, urls) for endpoint in resolved]
@@ -335,10 +330,10 @@ def _read_table(file: Path) -> list[list[str]]:
 
 
 def silence_is_evidence(host: str, routes: Iterable[Network], *, has_health_urls: bool) -> bool:
-    """Return whether a host that does not answer can be taken for dead.
+    """Return whether a host that does not answer can be considered dead.
 
     A private address needs a route to its network: the default route does not lead there. A public address may be
-    behind a firewall that drops this machine's packets, so its silence counts only if health URLs can contradict it.
+    behind a firewall that drops this machine's packets, so a timeout counts only if health URLs can contradict it.
     """
     try:
         address = ip_address(host)

@@ -1,4 +1,4 @@
-"""What the user asked ``drkit restore`` to do, and what each safety option means."""
+"""The options of ``drkit restore``, and the effect of each safety option."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class RestoreRequest:
     """The options of a restore. The plan carries this value to the steps, the journal and the report.
 
     Without ``replace``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is shown
-    to be dead. These options take effect in the ``fence`` step (``traffic_cutover.py``).
+    to be dead. These options take effect in the ``fence`` step (``drkit.restore.traffic_cutover``).
 
     Attributes:
         replace: power off every server of the old cluster *first*, after the preflight checks and before anything is
@@ -60,19 +60,8 @@ class RestoreRequest:
     @property
     def shapes_plan(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
-        return any(
-            (
-                self.point != LATEST,
-                self.at,
-                self.only,
-                self.paths,
-                self.volumes,
-                self.mode,
-                self.namespaces,
-                self.replace,
-                self.expires,
-            )
-        )
+        options = (self.at, self.only, self.paths, self.volumes, self.mode, self.namespaces, self.replace, self.expires)
+        return self.point != LATEST or any(options)
 
     @property
     def has_cluster_options(self) -> bool:

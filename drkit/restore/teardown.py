@@ -99,12 +99,7 @@ def _expired_journals(target: str, now: datetime) -> list[Journal]:
     expired = []
     for restore_journal in journal.list_journals(archive_names.slug(target)):
         history = journal.read_journal(restore_journal)
-        if (
-            history is not None
-            and history.expires
-            and not history.destroyed
-            and parse_timestamp(history.expires) <= now
-        ):
+        if history and history.expires and not history.destroyed and parse_timestamp(history.expires) <= now:
             expired.append(restore_journal)
     return expired
 
@@ -113,7 +108,7 @@ def reap_restores(config: Config, provider: Provider, now: datetime) -> Iterator
     """Delete the provider resources of expired rehearsals, whichever machine started them.
 
     Raises:
-        TargetNotEmpty: a rehearsal is in production and was kept. The others were deleted.
+        TargetNotEmpty: a rehearsal is in production and was skipped. The others were deleted.
     """
     refusals = []
     failures: list[ProviderFailed] = []

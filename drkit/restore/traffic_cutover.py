@@ -128,7 +128,7 @@ class CutoverSteps:
         urls = [check.url for check in self._infra.context.config.health]
         deadline = time.monotonic() + self._timeout
         while True:
-            problems = [problem for url in urls for problem in [_check_any_address(url, addresses)] if problem]
+            problems = [problem for url in urls if (problem := _check_any_address(url, addresses))]
             if not problems:
                 return {"healthy": urls, "addresses": list(addresses)}
             if time.monotonic() > deadline:
@@ -149,7 +149,7 @@ class CutoverSteps:
         addresses = self._ingress_addresses(call)
         outcomes: dict[str, str] = {}
         commands = {entry.name: entry.command for entry in self._configured_names() if isinstance(entry, DnsName)}
-        by_type = dict(_group_by_record_type(addresses))
+        by_type = _group_by_record_type(addresses)
         for name in call.step.details_as(DnsDetails).names:
             for kind, values in by_type.items():
                 outcomes[f"{name} {kind}"] = self._update_record(
@@ -228,13 +228,12 @@ def _check_any_address(url: str, addresses: Sequence[str]) -> str:
     return "; ".join(problems) or f"{url}: no address to connect to"
 
 
-def _group_by_record_type(addresses: Iterable[str]) -> list[tuple[str, tuple[str, ...]]]:
-    candidates = list(addresses)
-    groups = [
-        (kind, tuple(address for address in candidates if ip_family(address) == version))
+def _group_by_record_type(addresses: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    groups = {
+        kind: tuple(address for address in addresses if ip_family(address) == version)
         for kind, version in _RECORD_FAMILIES.items()
-    ]
-    return [(kind, values) for kind, values in groups if values]
+    }
+    return {kind: values for kind, values in groups.items() if values}
 
 
 def _run_dns_command(argv: Sequence[str]) -> None:

@@ -1,8 +1,9 @@
-"""The scheduler. APScheduler provides timers and threads; the job records decide what is due.
+"""The scheduler as a service: its timers, the WAL archiver that it supervises, and its systemd unit.
 
-APScheduler 3 needs two workarounds. It sleeps on the monotonic clock and would wake late after the system clock jumps
-forward, so it is woken regularly. Its cron parser counts weekdays from Monday and skips or repeats runs at daylight
-saving changes, so due times come from ``drkit.schedule.jobs``.
+APScheduler provides timers and threads; the job records decide what is due. APScheduler 3 needs two workarounds. It
+sleeps on the monotonic clock and would wake late after the system clock jumps forward, so it is woken regularly. Its
+cron parser counts weekdays from Monday and skips or repeats runs at daylight saving changes, so due times come from
+``drkit.schedule.jobs``.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from apscheduler.triggers.base import BaseTrigger
 from drkit.common import state
 from drkit.common.errors import SchedulerRuns
 from drkit.common.progress import LogLevel
-from drkit.schedule import jobs
 from drkit.schedule.job_records import lock_name
 from drkit.schedule.job_runner import JobRunner
+from drkit.schedule.jobs import next_due_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -74,7 +75,7 @@ class Daemon:
                     coalesce=True,
                     max_instances=1,
                 )
-            resync_thread = threading.Thread(target=self._resync_loop, name="look", daemon=True)
+            resync_thread = threading.Thread(target=self._resync_loop, name="resync", daemon=True)
             try:
                 self._scheduler.start()
                 resync_thread.start()
@@ -121,7 +122,7 @@ class _Trigger(BaseTrigger):  # type: ignore[misc]  # APScheduler has no types
 
     def get_next_fire_time(self, previous_fire_time: datetime | None, now: datetime) -> datetime:
         """Return the next due time after both arguments. Earlier times are covered by the pending run."""
-        return jobs.next_due_time(self._times, max(previous_fire_time or now, now))
+        return next_due_time(self._times, max(previous_fire_time or now, now))
 
 
 def _already_running_error(holder: str) -> SchedulerRuns:

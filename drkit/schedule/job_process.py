@@ -1,4 +1,7 @@
-"""One run of a job in a child process, isolated from the scheduler, and a summary of its JSON output."""
+"""The child processes that run jobs and publish metrics, and summaries of their JSON output.
+
+Each runs in a process of its own, so that its failure affects neither the scheduler nor other jobs.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,7 @@ def run_job_process(
 
 
 class _Supervisor:
-    """Supervises a child process and collects its output in bounded memory."""
+    """A supervisor that collects a child process's output in bounded memory."""
 
     def __init__(self, child: subprocess.Popen[bytes], on_line: Callable[[str], None]) -> None:
         self.stdout = bytearray()
@@ -187,12 +190,13 @@ def summarize_run(kind: str, status: int, stdout: bytes, last_message: str) -> s
 def is_transient_failure(stdout: bytes) -> bool:
     """Return whether a command reported a transient error."""
     error = _parse_output(stdout).get("error")
-    return isinstance(error, dict) and error.get("passes") is True
+    return isinstance(error, dict) and error.get("transient") is True
 
 
 def has_sealed_point(stdout: bytes) -> bool:
     """Return whether a command sealed a recovery point, even a partial one."""
-    return bool(_parse_output(stdout).get("id")) and "complete" in _parse_output(stdout)
+    document = _parse_output(stdout)
+    return bool(document.get("id")) and "complete" in document
 
 
 def reported_shrinkage(stdout: bytes) -> tuple[ShrinkageNotice, ...]:
@@ -226,13 +230,11 @@ def _summarize_backup(document: Mapping[str, Any]) -> str:
 
 
 def _summarize_verify(document: Mapping[str, Any]) -> str:
-    items = document["looked_at"]
-    failures = [f"{item['what']}: {item['wrong'][0]}" for item in items if item["wrong"]]
-    return (
-        f"{len(failures)} of {len(items)} failed; {'; '.join(failures)}"
-        if failures
-        else f"{len(items)} checked, all passed"
-    )
+    items = document["checked"]
+    failures = [f"{item['subject']}: {item['problems'][0]}" for item in items if item["problems"]]
+    if failures:
+        return f"{len(failures)} of {len(items)} failed; {'; '.join(failures)}"
+    return f"{len(items)} checked, all passed"
 
 
 def _summarize_prune(document: Mapping[str, Any]) -> str:
@@ -261,7 +263,7 @@ def _summarize_reap(document: Mapping[str, Any]) -> str:
 
 def _summarize_check(document: Mapping[str, Any]) -> str:
     checks = sorted(document["checks"], key=lambda check: check["ok"])
-    return "; ".join(f"{check['name']}: {check['said']}" for check in checks)
+    return "; ".join(f"{check['name']}: {check['message']}" for check in checks)
 
 
 def _summarize_drills(document: Mapping[str, Any]) -> str:
@@ -270,8 +272,8 @@ def _summarize_drills(document: Mapping[str, Any]) -> str:
         for drill in document["verdicts"]
         if drill["outcome"] != "kept"
     ]
-    failures += [f"{drill['scenario']} not run: {drill['why']}" for drill in document["unrun"]]
-    drills = len(document["verdicts"]) + len(document["unrun"])
+    failures += [f"{drill['scenario']} not run: {drill['reason']}" for drill in document["not_run"]]
+    drills = len(document["verdicts"]) + len(document["not_run"])
     text = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
     return f"{text}; {'; '.join(failures)}" if failures else text
 

@@ -1,4 +1,4 @@
-"""The state of each job between runs: its pure transitions, and its storage in one file per job."""
+"""The state of each job between runs: its transitions, its storage in one file per job, and its display."""
 
 from __future__ import annotations
 
@@ -82,11 +82,13 @@ def new_record(times: CronSchedule, now: datetime) -> JobRecord:
     return JobRecord(cron=times.cron, zone=times.zone, handled_until=now)
 
 
-def reconcile(record: JobRecord, times: CronSchedule, now: datetime) -> JobRecord:
+def reconcile(record: JobRecord | None, times: CronSchedule, now: datetime) -> JobRecord:
     """Adjust a record to the current schedule and clock.
 
-    A changed schedule starts from now. Times from before a large backward clock jump are discarded.
+    A new job or a changed schedule starts from now. Times from before a large backward clock jump are discarded.
     """
+    if record is None:
+        return new_record(times, now)
     if (record.cron, record.zone) != (times.cron, times.zone):
         return record.model_copy(
             update={"cron": times.cron, "zone": times.zone, "handled_until": now, "retry_at": None}

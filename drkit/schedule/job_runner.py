@@ -104,7 +104,7 @@ class SchedulerContext:
 
 
 class JobRunner:
-    """Runs one scheduled job."""
+    """The runner of one scheduled job."""
 
     def __init__(self, job: ScheduledJob, context: SchedulerContext) -> None:
         self.job = job
@@ -198,11 +198,7 @@ class JobRunner:
         context, name = self._context, self.job.name
         now = context.clock.now()
         stored = context.store.get(name)
-        current = (
-            job_records.new_record(self.job.times, now)
-            if stored is None
-            else job_records.reconcile(stored, self.job.times, now)
-        )
+        current = job_records.reconcile(stored, self.job.times, now)
         if current != stored:
             context.store.put(name, current)
         return current
@@ -310,8 +306,8 @@ def finished_event(
         kind=job.kind,
         change=classify_change(result.outcome, before.health),
         outcome=result.outcome,
-        was=before.health,
-        now=after.health,
+        health_before=before.health,
+        health_after=after.health,
         due=result.due,
         started=result.started,
         ended=result.ended,
@@ -332,8 +328,8 @@ def missed_event(cluster: str, job: ScheduledJob, record: JobRecord, due_run: Du
         kind=job.kind,
         change=JobChange.MISSED,
         outcome=None,
-        was=record.health,
-        now=record.health,
+        health_before=record.health,
+        health_after=record.health,
         due=due_run.at,
         started=None,
         ended=now,

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.config.model import Config
-    from drkit.schedule.job_records import JobRecord
+    from drkit.schedule.job_records import FinishedRun, JobRecord
     from drkit.schedule.jobs import ScheduledJob
 
 
@@ -97,12 +97,7 @@ class ScheduleView:
         return [self._row(job) for job in self.jobs]
 
     def _record(self, job: ScheduledJob) -> JobRecord:
-        record = self.records.get(job.name)
-        return (
-            job_records.new_record(job.times, self.now)
-            if record is None
-            else job_records.reconcile(record, job.times, self.now)
-        )
+        return job_records.reconcile(self.records.get(job.name), job.times, self.now)
 
     def _is_running(self, record: JobRecord) -> bool:
         # Without a scheduler, the entry is left over from a crash.
@@ -110,7 +105,7 @@ class ScheduleView:
 
     def _json(self, job: ScheduledJob) -> dict[str, Any]:
         record = self._record(job)
-        last = record.last
+        running = record.running if self._is_running(record) else None
         return {
             "job": job.name,
             "kind": job.kind,
@@ -119,23 +114,23 @@ class ScheduleView:
             "limit_seconds": job.limit,
             "command": ["drkit", *job.arguments],
             "next": format_timestamp(job_records.next_start(record)),
-            "running_since": format_timestamp(record.running.started)
-            if record.running and self._is_running(record)
-            else None,
+            "running_since": None if running is None else format_timestamp(running.started),
             "health": record.health.value,
             "consecutive_failures": record.failures,
             "last_success": None if record.last_success is None else format_timestamp(record.last_success),
-            "last": None
-            if last is None
-            else {
-                "due": format_timestamp(last.due),
-                "started": format_timestamp(last.started),
-                "ended": format_timestamp(last.ended),
-                "seconds": last.seconds,
-                "outcome": last.outcome.value,
-                "exit_code": last.exit_code,
-                "summary": last.summary,
-            },
+            "last": None if record.last is None else self._run_json(record.last),
+        }
+
+    @staticmethod
+    def _run_json(run: FinishedRun) -> dict[str, Any]:
+        return {
+            "due": format_timestamp(run.due),
+            "started": format_timestamp(run.started),
+            "ended": format_timestamp(run.ended),
+            "seconds": run.seconds,
+            "outcome": run.outcome.value,
+            "exit_code": run.exit_code,
+            "summary": run.summary,
         }
 
     def _row(self, job: ScheduledJob) -> list[str]:
@@ -152,15 +147,8 @@ class ScheduleView:
         streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
         outcome = last.outcome.value if last.outcome is JobOutcome.DONE else f"{last.outcome.value.upper()}{streak}"
         result = printable(f"{outcome}: {last.summary}")
-        return [
-            job.name,
-            when,
-            upcoming,
-            self._local_time(job, last.started),
-            format_duration(last.seconds),
-            success,
-            result,
-        ]
+        started = self._local_time(job, last.started)
+        return [job.name, when, upcoming, started, format_duration(last.seconds), success, result]
 
     def _local_time(self, job: ScheduledJob, moment: datetime) -> str:
         return moment.astimezone(load_time_zone(job.times.zone)).strftime("%Y-%m-%d %H:%M")

@@ -62,7 +62,7 @@ class ScheduledJob:
 
     Attributes:
         name: ``backup/VAULT`` for backups, otherwise the kind.
-        kind: one of ``KINDS``.
+        kind: one of ``drkit.monitor.notify.job_events.KINDS``.
         limit: the time limit in seconds.
         arguments: the command line after ``drkit``.
         uses: the vaults, and possibly ``CLUSTER_RESOURCE``, that the job needs exclusively.
@@ -96,10 +96,10 @@ def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
     if name == BACKUP:
         group = "databases" if config.unused_vaults else "cluster"
         main_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/{group}"), None)
+        if main_backup is None:
+            return None
         all_vaults = frozenset(map(str, config.vaults))
-        return main_backup and replace(
-            main_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults
-        )
+        return replace(main_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults)
     return next((job for job in configured_jobs(config, file) if job.name == name), None)
 
 
@@ -116,10 +116,9 @@ def _backup_jobs(config: Config, file: Path, *, in_pods: bool = False) -> Iterat
 def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({CLUSTER_RESOURCE})
 
-    def make_job(kind: str, wanted: JobConfig, uses: frozenset[str], *arguments: str) -> ScheduledJob:
-        return ScheduledJob(
-            kind, kind, CronSchedule(wanted.cron, schedule.time_zone), wanted.limit or schedule.limit, arguments, uses
-        )
+    def make_job(kind: str, settings: JobConfig, uses: frozenset[str], *arguments: str) -> ScheduledJob:
+        times = CronSchedule(settings.cron, schedule.time_zone)
+        return ScheduledJob(kind, kind, times, settings.limit or schedule.limit, arguments, uses)
 
     common = _common_options(file)
     if schedule.prune is not None:
@@ -153,7 +152,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
     if config.continuous:
-        # As a job, a growing lag is notified, and the metrics stay current.
+        # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
         arguments = ("schedule", "archive", "--check", *_common_options(file))
         times = CronSchedule("*/10 * * * *", schedule.time_zone)
         yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))

@@ -26,14 +26,11 @@ _PUBLISHED_OUTCOMES = frozenset({JobOutcome.DONE, JobOutcome.FAILED, JobOutcome.
 
 def metrics_arguments(config: Config, file: Path) -> tuple[str, ...]:
     """Return the drkit arguments that publish metrics; empty if no destination is configured."""
-    settings = config.metrics
-    destinations = {"--textfile": settings.textfile, "--push": settings.push}
-    options = [
-        word
-        for name, destination in destinations.items()
-        if destination is not None
-        for word in (name, str(destination))
-    ]
+    options = []
+    if config.metrics.textfile is not None:
+        options += ["--textfile", str(config.metrics.textfile)]
+    if config.metrics.push is not None:
+        options += ["--push", str(config.metrics.push)]
     return ("metrics", *options, "--config", str(file)) if options else ()
 
 

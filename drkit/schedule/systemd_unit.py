@@ -45,7 +45,10 @@ def writable_paths(config: Config) -> tuple[Path, ...]:
 
 
 def render_unit(cluster: str, installation: Installation, *, on_servers: bool) -> str:
-    """Return the unit file.
+    """Return the systemd unit file.
+
+    The service is sandboxed (systemd.exec(5)): it can write only drkit's directories and cannot gain privileges. It
+    shares its state directory with the same user's manual commands, so that both see the same locks.
 
     Args:
         on_servers: whether this machine may be a k3s server, which writes etcd snapshots locally.

@@ -24,7 +24,10 @@ _RESTART_SECONDS = 5.0
 
 @contextmanager
 def keep_archiving(config_file: Path, log: Log) -> Iterator[None]:
-    """Run ``drkit schedule archive`` during the block, and restart it whenever it exits."""
+    """Run ``drkit schedule archive`` for the duration of the context, and restart it whenever it exits.
+
+    The archiver is a separate process, so that it can be stopped at any moment.
+    """
     stopping = threading.Event()
     argv = [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
     env = {**os.environ, LOG_FORMAT_VARIABLE: "json" if isinstance(log, JsonLog) else "text"}

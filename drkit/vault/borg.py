@@ -17,9 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.streams import widen_pipe
-from drkit.vault import borg_command as command
-from drkit.vault import borg_outcome as outcome
-from drkit.vault import gate
+from drkit.vault import borg_command, borg_outcome, gate
 from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
 from drkit.vault.local_state import borg_cache_dir
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
@@ -75,13 +73,13 @@ class RepositoryInfo(NamedTuple):
 class BorgVault:
     """A Borg repository, local or over SSH. Several threads may read from it at a time, one may write."""
 
-    def __init__(self, name: str, repository: command.Repository, passphrase: str) -> None:
+    def __init__(self, name: str, repository: borg_command.Repository, passphrase: str) -> None:
         self.name = name
         self.repository = repository
-        self.identity = command.vault_identity(repository.url)
+        self.identity = borg_command.vault_identity(repository.url)
         self._passphrase = passphrase
         self._borg = find_borg()
-        self.paths = command.BorgPaths(state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file)
+        self.paths = borg_command.BorgPaths(state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file)
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._prepared: dict[str, ArchiveCreation] = {}
 
@@ -101,31 +99,35 @@ class BorgVault:
             self._ssh = connections.get(self.repository.url, self.repository.ssh)
 
     def connect_ahead(self) -> None:
-        """Start connecting in the background."""
         if self._ssh is not None:
             self._ssh.connect_in_background()
+
+    def disconnect(self) -> None:
+        """Close the shared SSH connection now instead of at exit. Call this after the vault's last use."""
+        if self._ssh is not None:
+            self._ssh.close()
 
     def create(self) -> bool:
         """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
         try:
-            self._call(command.create_repository(self.repository))
+            self._call(borg_command.create_repository(self.repository))
         except errors.RepositoryExists:
             return False
         if not self.repository.url.startswith("ssh://"):
             total = shutil.disk_usage(self.repository.url).total
             spare = min(total // _FREE_SPACE_DIVISOR, _MAX_FREE_SPACE_BYTES)
-            self._call(command.set_additional_free_space(self.repository, spare))
+            self._call(borg_command.set_additional_free_space(self.repository, spare))
         return True
 
     def archives(self) -> tuple[Archive, ...]:
-        listed = self._json(command.list_archives(self.repository))
+        listed = self._json(borg_command.list_archives(self.repository))
         return tuple(Archive(str(entry["name"]), str(entry["id"])) for entry in listed.get("archives", ()))
 
     def comments(self, names: Iterable[str]) -> Mapping[str, str]:
         requested = set(names)
         if not requested:
             return {}
-        listed = self._json(command.list_comments(self.repository, narrowest_glob(requested)))
+        listed = self._json(borg_command.list_comments(self.repository, narrowest_glob(requested)))
         return {
             str(entry["name"]): str(entry.get("comment", ""))
             for entry in listed["archives"]
@@ -149,7 +151,7 @@ class BorgVault:
         comment: str = "",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
-        """Store a stream; see ``drkit.vault.gate`` for why an unfinished one can never be kept."""
+        """Store a stream; see ``drkit.vault.gate`` for why an unfinished one is never committed."""
         creation = self._prepared.pop(name, None)
         if creation is not None and not creation.is_alive():  # lost its connection; a new one may succeed
             creation.close()
@@ -162,7 +164,7 @@ class BorgVault:
             raise errors.ConnectionCut(f"{self._label} {stall.message}") from stall
         finally:
             creation.close()
-        if not outcome.succeeded(creation.borg.returncode):
+        if not borg_outcome.succeeded(creation.borg.returncode):
             error = self._explain(creation.borg.returncode, creation.stderr.text())
             if transfer.started and type(error) is errors.VaultUnreachable:
                 raise errors.ConnectionCut(
@@ -179,7 +181,7 @@ class BorgVault:
     def _create(
         self, name: str, file_name: str, comment: str, shell: str | None, delay: SshDelay | None
     ) -> ArchiveCreation:
-        argv = command.create_archive(
+        argv = borg_command.create_archive(
             self.repository,
             name,
             file_name=file_name,
@@ -203,17 +205,17 @@ class BorgVault:
 
     @contextmanager
     def open(self, name: str) -> Iterator[VaultReader]:
-        borg, stderr = self._start(command.extract(self.repository, name))
+        borg, stderr = self._start(borg_command.extract(self.repository, name))
         try:
             yield _Extraction(self, borg, stderr)
         finally:
             process.stop(borg)
 
     def delete(self, names: Sequence[str]) -> None:
-        for start in range(0, len(names), command.MAX_ARCHIVES_PER_CALL):
-            batch = names[start : start + command.MAX_ARCHIVES_PER_CALL]
+        for start in range(0, len(names), borg_command.MAX_ARCHIVES_PER_CALL):
+            batch = names[start : start + borg_command.MAX_ARCHIVES_PER_CALL]
             try:
-                self._call(command.delete(self.repository, batch))
+                self._call(borg_command.delete(self.repository, batch))
             except errors.DrkitError as error:
                 if type(error) not in _MAYBE_NOT_FOUND:
                     raise
@@ -222,14 +224,14 @@ class BorgVault:
                 if len(remaining) == len(batch):
                     raise
                 if remaining:
-                    self._call(command.delete(self.repository, remaining))
+                    self._call(borg_command.delete(self.repository, remaining))
 
     def compact(self) -> None:
-        self._call(command.compact(self.repository), deadline=_LONG_SECONDS)
+        self._call(borg_command.compact(self.repository), deadline=_LONG_SECONDS)
 
-    def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
+    def check(self) -> None:
         """Run ``borg check``. Any failure without a more specific cause counts as damage."""
-        borg, stderr = self._start(command.check(self.repository), on_line=progress)
+        borg, stderr = self._start(borg_command.check(self.repository))
         try:
             borg.wait(_LONG_SECONDS)
         finally:
@@ -238,7 +240,7 @@ class BorgVault:
             error = self._explain(borg.returncode, stderr.text())
             if type(error) is errors.DrkitError:
                 # Skip the list of missing chunk ids, which would push the actual findings out of the tail.
-                lines = outcome.read_log(stderr.text()).splitlines()
+                lines = borg_outcome.read_log(stderr.text()).splitlines()
                 findings = process.tail("\n".join(line for line in lines if not line.startswith("ID: ")))
                 raise errors.VerificationFailed(
                     f"{self._label} is damaged: borg check found errors\n{findings}",
@@ -252,12 +254,12 @@ class BorgVault:
         Raises:
             WrongKey: the passphrase or key is wrong.
         """
-        listed = self._json(command.list_archives(self.repository))
+        listed = self._json(borg_command.list_archives(self.repository))
         return RepositoryInfo(str(listed["repository"]["id"]), str(listed["encryption"]["mode"]))
 
     def export_key(self) -> str:
         """Return the Borg key as text, still encrypted with the passphrase."""
-        return self._call(command.export_key(self.repository)).decode()
+        return self._call(borg_command.export_key(self.repository)).decode()
 
     def change_passphrase(self, new: str) -> None:
         """Change the passphrase. This object cannot open the repository afterwards.
@@ -272,9 +274,9 @@ class BorgVault:
             raise errors.ConfigurationError(f"{self._label}: expected a passphrase of one line")
         pipe = _secret_pipe(f"{self._passphrase}\n{new}\n")
         try:
-            passcommand = command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
+            passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
             with self._environment() as (env, secret):
-                self._run(command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS)
+                self._run(borg_command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS)
         finally:
             os.close(pipe)
 
@@ -286,21 +288,17 @@ class BorgVault:
         """Yield Borg's environment and the file descriptor from which it reads the passphrase."""
         secret = _secret_pipe(self._passphrase)
         try:
-            yield command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret), secret
+            yield borg_command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret), secret
         finally:
             os.close(secret)
 
     def _start(
-        self,
-        arguments: Sequence[str],
-        stdin: int = subprocess.DEVNULL,
-        on_line: Callable[[str], None] | None = None,
-        shell: str | None = None,
+        self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, shell: str | None = None
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         with self._environment(shell) as (env, secret):
             borg = process.spawn([self._borg, *arguments], env=env, pass_fds=[secret], stdin=stdin)
         assert borg.stderr is not None  # noqa: S101 - spawn's default is a pipe
-        return borg, process.TailReader(borg.stderr, on_line)
+        return borg, process.TailReader(borg.stderr)
 
     def _call(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> bytes:
         """Run Borg and return its output, or raise the ``DrkitError`` that matches its failure."""
@@ -313,7 +311,7 @@ class BorgVault:
             result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=descriptors)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
-        if not outcome.succeeded(result.status):
+        if not borg_outcome.succeeded(result.status):
             raise self._explain(result.status, result.stderr)
         return result.stdout
 
@@ -322,12 +320,12 @@ class BorgVault:
         return listed
 
     def _explain(self, status: int, stderr: str) -> errors.DrkitError:
-        error = outcome.interpret(
+        error = borg_outcome.interpret(
             self.name, self.repository.url, status, stderr, own_disk_full=_is_full(state.state_dir())
         )
         if type(error) is errors.ConnectionCut and self._ssh is not None and not process.is_stopping():
             ssh_error = self._ssh.connection_error()
-            error = outcome.interpret(self.name, self.repository.url, status, ssh_error) if ssh_error else error
+            error = borg_outcome.interpret(self.name, self.repository.url, status, ssh_error) if ssh_error else error
         if isinstance(error, errors.HostKeyError):
             return host_keys.host_key_error(self.name, self.repository.url, self.repository.ssh)
         return error
@@ -351,11 +349,11 @@ class _Extraction:
         block = os.read(self._stdout.fileno(), min(size, _BLOCK))
         if not block:
             self._borg.wait(_SHORT_SECONDS)
-            if not outcome.succeeded(self._borg.returncode):
+            if not borg_outcome.succeeded(self._borg.returncode):
                 error = self._vault._explain(self._borg.returncode, self._stderr.text())  # noqa: SLF001 - same module
-                if type(error) is errors.DrkitError and self._borg.returncode == outcome.UNSPECIFIC:
+                if type(error) is errors.DrkitError and self._borg.returncode == borg_outcome.UNSPECIFIC:
                     # A missing segment file or an I/O error has no status of its own.
-                    raise errors.VerificationFailed(error.message, outcome.DAMAGE_HINT) from error
+                    raise errors.VerificationFailed(error.message, borg_outcome.DAMAGE_HINT) from error
                 raise error
         return block
 

@@ -1,4 +1,8 @@
-"""Pure functions that build Borg's arguments and environment."""
+"""Borg's command line: its arguments and environment, and the translation of its failures into drkit errors.
+
+The exit codes are those of ``BORG_EXIT_CODES=modern`` (Borg 1.4, "Return codes"): 0 success, 1 to 99 errors, 100 to 127
+warnings. Messages from ssh appear in Borg's log as ``Remote: …``.
+"""
 
 from __future__ import annotations
 
@@ -59,14 +63,8 @@ def _common_options(repository: Repository) -> list[str]:
 
 def create_repository(repository: Repository) -> list[str]:
     """Build ``borg init``, with BLAKE2b and a passphrase-protected key in the repository."""
-    return [
-        "init",
-        *_common_options(repository),
-        "--encryption",
-        "repokey-blake2",
-        "--make-parent-dirs",
-        repository.location,
-    ]
+    options = ["--encryption", "repokey-blake2", "--make-parent-dirs"]
+    return ["init", *_common_options(repository), *options, repository.location]
 
 
 def set_additional_free_space(repository: Repository, size: int) -> list[str]:
@@ -81,16 +79,8 @@ def list_archives(repository: Repository) -> list[str]:
 
 def list_comments(repository: Repository, glob: str) -> list[str]:
     """Build ``borg list`` with comments, which opens every archive that matches."""
-    return [
-        "list",
-        *_common_options(repository),
-        "--json",
-        "--format",
-        "{comment}",
-        "--glob-archives",
-        glob,
-        repository.location,
-    ]
+    options = ["--json", "--format", "{comment}", "--glob-archives", glob]
+    return ["list", *_common_options(repository), *options, repository.location]
 
 
 def create_archive(

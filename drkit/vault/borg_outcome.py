@@ -159,7 +159,7 @@ def succeeded(status: int) -> bool:
 def interpret(vault: str, url: str, status: int, stderr: str, *, own_disk_full: bool = False) -> errors.DrkitError:
     """Return the error for a failed Borg call.
 
-    ``own_disk_full`` is whether the local state directory has almost no free space.
+    ``local_disk_full`` is whether the local state directory has almost no free space.
     """
     log = read_log(stderr)
     last_lines = tail(_CRASH_REPORT.sub("", log))

@@ -30,16 +30,10 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
     Raises:
         ConfigurationError: a passphrase cannot be read.
     """
-    opened = ConfiguredVaults(
-        {
-            str(name): BorgVault(
-                str(name),
-                repository_from_config(vault, pruning=pruning),
-                secrets.fetch(vault.passphrase, f"vaults.{name}.passphrase"),
-            )
-            for name, vault in config.vaults.items()
-        }
-    )
+    opened: ConfiguredVaults[BorgVault] = ConfiguredVaults()
+    for name, settings in config.vaults.items():
+        passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
+        opened[name] = BorgVault(name, repository_from_config(settings, pruning=pruning), passphrase)
     connections = SshConnections()
     for vault in opened.values():
         vault.share_connection(connections)

@@ -16,7 +16,7 @@ import sys
 import time
 
 SEAL = b"seal"
-"""The confirmation that one stream is complete. It does not seal the recovery point."""
+"""drkit's confirmation that the stream is complete."""
 REPORT_SECONDS = 0.2
 BLOCK = 1024 * 1024
 PIPE_BYTES = 1024 * 1024

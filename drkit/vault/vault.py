@@ -128,7 +128,7 @@ class Vault(Protocol):
         """Free the space of deleted archives."""
         ...
 
-    def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
+    def check(self) -> None:
         """Read the whole repository and every archive's metadata.
 
         Raises:

@@ -78,25 +78,25 @@ def _is_named(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(item, dict) and "name" in item for item in value)
 
 
-def _merge(into: dict[str, Any], applied: dict[str, Any]) -> None:
+def _merge(target: dict[str, Any], applied: dict[str, Any]) -> None:
     for name, value in applied.items():
-        existing = into.get(name)
+        existing = target.get(name)
         if isinstance(value, dict) and isinstance(existing, dict):
             _merge(existing, value)
         elif _is_named(value) and _is_named(existing):
-            known = {item["name"]: item for item in existing or []}
+            by_name = {item["name"]: item for item in existing or []}
             for item in value:
-                if item["name"] in known:
-                    _merge(known[item["name"]], item)
+                if item["name"] in by_name:
+                    _merge(by_name[item["name"]], item)
                 else:
                     (existing or []).append(item)
         else:
-            into[name] = value
+            target[name] = value
 
 
 def _remove(obj: Any, leaf: Leaf) -> None:
-    *above, last = leaf
-    for part in above:
+    *parents, last = leaf
+    for part in parents:
         if isinstance(obj, list):
             obj = next((item for item in obj if f"[{item['name']}]" == part), {})
         else:

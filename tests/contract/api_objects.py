@@ -58,19 +58,19 @@ class MemoryObjects:
         """Wait briefly for changes; return the current version and the events newer than ``after``."""
         with self.changed:
             self.changed.wait_for(lambda: self.resource_version > after, timeout=0.05)
-            found = [
+            changes = [
                 (event_type, obj) for version, at, event_type, obj in self.history if at == path and version > after
             ]
-            return self.resource_version, found
+            return self.resource_version, changes
 
     def _store(self, path: str, obj: Object) -> None:
         existing = self.objects.setdefault(path, [])
-        place = next((index for index, stored in enumerate(existing) if key_of(stored) == key_of(obj)), None)
-        if place is None:
+        position = next((index for index, stored in enumerate(existing) if key_of(stored) == key_of(obj)), None)
+        if position is None:
             existing.append(obj)
         else:
-            existing[place] = obj
-        self._record_change(path, "ADDED" if place is None else "MODIFIED", obj)
+            existing[position] = obj
+        self._record_change(path, "ADDED" if position is None else "MODIFIED", obj)
 
     def _discard(self, path: str, obj: Object) -> None:
         self.objects[path].remove(obj)
@@ -96,52 +96,52 @@ class MemoryObjects:
         applied: Object = yaml.safe_load(body)
         if key_of(applied) != key:
             return 400, JSON, failure(400, "the name of the object does not match the name on the URL")
-        found = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
+        current = next((stored for stored in self.objects[kind.path] if key_of(stored) == key), None)
         if self.fields is not None:
             manager, persist = query["fieldManager"], query.get("dryRun") != "All"
-            merged = self.fields.apply((kind.path, *key), found, applied, manager, "force" in query, persist=persist)
+            merged = self.fields.apply((kind.path, *key), current, applied, manager, "force" in query, persist=persist)
             if isinstance(merged, list):
                 return 409, JSON, {**failure(409, "Apply failed with conflicts"), "details": {"causes": merged}}
             applied = merged
-        applied["metadata"]["uid"] = found["metadata"].get("uid") if found else str(uuid4())
-        if found and "resourceVersion" in found["metadata"]:
-            applied["metadata"]["resourceVersion"] = found["metadata"]["resourceVersion"]
-        if query.get("dryRun") != "All" and applied != found:  # a no-op keeps the resource version
+        applied["metadata"]["uid"] = current["metadata"].get("uid") if current else str(uuid4())
+        if current and "resourceVersion" in current["metadata"]:
+            applied["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"]
+        if query.get("dryRun") != "All" and applied != current:  # a no-op keeps the resource version
             self._store(kind.path, applied)
-        return 200 if found else 201, JSON, applied
+        return 200 if current else 201, JSON, applied
 
-    def delete(self, kind: Resource, found: Object, body: bytes) -> ApiResponse:
+    def delete(self, kind: Resource, current: Object, body: bytes) -> ApiResponse:
         """Delete an object if its UID matches the precondition."""
         uid = json.loads(body).get("preconditions", {}).get("uid")
-        if uid not in {None, found["metadata"].get("uid")}:
+        if uid not in {None, current["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
-        self._discard(kind.path, found)
-        return 200, JSON, found
+        self._discard(kind.path, current)
+        return 200, JSON, current
 
-    def merge_into(self, kind: Resource, found: Object, body: bytes) -> ApiResponse:
+    def merge_into(self, kind: Resource, current: Object, body: bytes) -> ApiResponse:
         """Apply a merge patch if UID and resource version match."""
         change: Object = json.loads(body)
         version = change.get("metadata", {}).pop("resourceVersion", None)
-        if version not in {None, found["metadata"].get("resourceVersion")}:
+        if version not in {None, current["metadata"].get("resourceVersion")}:
             return 409, JSON, failure(409, "the object has been modified")
-        if change.get("metadata", {}).get("uid") not in {None, found["metadata"].get("uid")}:
+        if change.get("metadata", {}).get("uid") not in {None, current["metadata"].get("uid")}:
             return 409, JSON, failure(409, "Precondition failed: UID in precondition")
-        merge(found, change)
-        self._record_change(kind.path, "MODIFIED", found)
-        return 200, JSON, found
+        merge(current, change)
+        self._record_change(kind.path, "MODIFIED", current)
+        return 200, JSON, current
 
 
-def merge(into: dict[str, Any], change: dict[str, Any]) -> None:
+def merge(target: dict[str, Any], change: dict[str, Any]) -> None:
     """Apply a JSON merge patch (RFC 7386) in place."""
     for name, value in change.items():
         if value is None:
-            into.pop(name, None)
+            target.pop(name, None)
         elif isinstance(value, dict):
-            if not isinstance(into.get(name), dict):
-                into[name] = {}
-            merge(into[name], value)
+            if not isinstance(target.get(name), dict):
+                target[name] = {}
+            merge(target[name], value)
         else:
-            into[name] = value
+            target[name] = value
 
 
 def key_of(obj: Object) -> tuple[str, str]:

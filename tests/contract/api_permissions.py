@@ -43,9 +43,11 @@ def reviewed_permission(spec: dict[str, Any]) -> ApiPermission:
     other = spec.get("nonResourceAttributes")
     if other is not None:
         return ApiPermission(other["verb"], path=other["path"])
-    found = spec["resourceAttributes"]
-    part = f"/{found['subresource']}" if found.get("subresource") else ""
-    return ApiPermission(found["verb"], found.get("group", ""), found["resource"] + part, found.get("namespace", ""))
+    attributes = spec["resourceAttributes"]
+    part = f"/{attributes['subresource']}" if attributes.get("subresource") else ""
+    return ApiPermission(
+        attributes["verb"], attributes.get("group", ""), attributes["resource"] + part, attributes.get("namespace", "")
+    )
 
 
 def covers(granted: Iterable[ApiPermission], required: ApiPermission) -> bool:

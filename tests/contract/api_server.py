@@ -164,13 +164,15 @@ class MemoryApi(MemoryObjects):
         return list(dict.fromkeys(served.api_version for served in self.resources))
 
     def _roots(self, path: str, accept: str) -> tuple[int, str, Any]:
-        chosen = next((form for form in self.formats if f"v={form};as={client.AGGREGATED_DISCOVERY}" in accept), None)
+        discovery_format = next(
+            (form for form in self.formats if f"v={form};as={client.AGGREGATED_DISCOVERY}" in accept), None
+        )
         groups: dict[str, list[str]] = {}
         for name in [*self._versions(), *self.stale]:
             group, slash, version = name.rpartition("/")
             if bool(slash) == (path == "/apis"):
                 groups.setdefault(group, []).append(version)
-        if chosen is None:
+        if discovery_format is None:
             return 200, JSON, _old_root(path, groups)
         items = [
             {
@@ -179,11 +181,15 @@ class MemoryApi(MemoryObjects):
             }
             for group, versions in groups.items()
         ]
-        kind = f"{JSON};g=apidiscovery.k8s.io;v={chosen};as={client.AGGREGATED_DISCOVERY}"
+        kind = f"{JSON};g=apidiscovery.k8s.io;v={discovery_format};as={client.AGGREGATED_DISCOVERY}"
         return (
             200,
             kind,
-            {"kind": client.AGGREGATED_DISCOVERY, "apiVersion": f"apidiscovery.k8s.io/{chosen}", "items": items},
+            {
+                "kind": client.AGGREGATED_DISCOVERY,
+                "apiVersion": f"apidiscovery.k8s.io/{discovery_format}",
+                "items": items,
+            },
         )
 
     def _aggregated(self, group: str, version: str) -> dict[str, Any]:
@@ -217,13 +223,17 @@ class MemoryApi(MemoryObjects):
         return {"kind": "APIResourceList", "groupVersion": group_version, "resources": resources}
 
     def _list(self, path: str, namespace: str | None, query: dict[str, str]) -> tuple[int, str, Any]:
-        found = [obj for obj in self.objects.get(path, []) if namespace in {None, obj["metadata"].get("namespace")}]
+        matching = [obj for obj in self.objects.get(path, []) if namespace in {None, obj["metadata"].get("namespace")}]
         start = int(query.get("continue", "0"))
-        end = len(found) if self.ignores_limit else start + (int(query.get("limit", "0")) or len(found))
+        end = len(matching) if self.ignores_limit else start + (int(query.get("limit", "0")) or len(matching))
         metadata: dict[str, Any] = {"resourceVersion": str(self.resource_version)}
-        if end < len(found):
-            metadata |= {"continue": str(end), "remainingItemCount": len(found) - end}
-        return 200, JSON, {"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": found[start:end] or None}
+        if end < len(matching):
+            metadata |= {"continue": str(end), "remainingItemCount": len(matching) - end}
+        return (
+            200,
+            JSON,
+            {"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": matching[start:end] or None},
+        )
 
     def _handle_object(
         self, method: str, path: str, query: dict[str, str], kind: str, body: bytes
@@ -238,12 +248,12 @@ class MemoryApi(MemoryObjects):
         existing = self.objects.setdefault(served.path, [])
         if method == "PATCH" and kind == APPLY:
             return self.apply(served, key, query, body)
-        found = next((obj for obj in existing if key_of(obj) == key), None)
-        if found is None:
+        current = next((obj for obj in existing if key_of(obj) == key), None)
+        if current is None:
             return 404, JSON, failure(404, f'{served.plural} "{key[1]}" not found')
         if method == "GET":
-            return 200, JSON, found
-        return self.delete(served, found, body) if method == "DELETE" else self.merge_into(served, found, body)
+            return 200, JSON, current
+        return self.delete(served, current, body) if method == "DELETE" else self.merge_into(served, current, body)
 
     def _evict(self, path: str, query: dict[str, str], body: bytes) -> tuple[int, str, Any]:
         """Handle ``POST …/pods/NAME/eviction``, the only supported subresource."""
@@ -309,7 +319,7 @@ class _Handler(BaseHTTPRequestHandler):
         if fault is not None:
             fault.seen += 1
         if fault is not None and fault.cut_after is None:
-            content = fault.body or json.dumps(failure(fault.status, "told to fail")).encode()
+            content = fault.body or json.dumps(failure(fault.status, "injected failure")).encode()
             self._send(fault.status, {"Content-Type": JSON, **fault.headers}, content)
             return
         listed = api.parse_list_path(urlsplit(self.path).path)
@@ -343,9 +353,9 @@ class _Handler(BaseHTTPRequestHandler):
             if version < api.compacted_version:
                 self._chunk({"type": "ERROR", "object": failure(410, "too old resource version")})
             while version >= api.compacted_version and not api.closed and not _is_disconnected(self.connection):
-                version, found = api.changes_since(path, version)
+                version, changes = api.changes_since(path, version)
                 api.responsive.wait()
-                for event_type, obj in found:
+                for event_type, obj in changes:
                     if namespace in {None, obj["metadata"].get("namespace")}:
                         self._chunk({"type": event_type, "object": obj})
             self.wfile.write(b"0\r\n\r\n")

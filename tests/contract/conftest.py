@@ -26,7 +26,7 @@ PASSPHRASE = "correct horse battery staple"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _own_state() -> Iterator[None]:
+def _isolated_state() -> Iterator[None]:
     """Give Borg temporary state and cache directories."""
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="drkit-xdg-") as base:
         patch.setenv("XDG_STATE_HOME", f"{base}/state")
@@ -35,7 +35,7 @@ def _own_state() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def contract_box() -> Iterator[BorgServer]:
+def shared_borg_server() -> Iterator[BorgServer]:
     """Run one Storage Box stand-in per test module."""
     directory = Path(tempfile.mkdtemp(prefix="drkit-contract-"))
     directory.chmod(0o755)
@@ -50,8 +50,10 @@ def local_repository(path: Path) -> Repository:
     return Repository(str(path), VaultSsh(), None, "zstd,1", 5)
 
 
-def remote_repository(box: BorgServer, name: str) -> Repository:
-    return Repository(box.url(name), VaultSsh(key=box.key, known_hosts=box.known_hosts), None, "zstd,1", 5)
+def remote_repository(borg_server: BorgServer, name: str) -> Repository:
+    return Repository(
+        borg_server.url(name), VaultSsh(key=borg_server.key, known_hosts=borg_server.known_hosts), None, "zstd,1", 5
+    )
 
 
 @pytest.fixture(scope="module", params=["memory", "local", "ssh"])
@@ -65,14 +67,14 @@ def vault(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
             path = tmp_path_factory.mktemp("vault") / "re po"
             instance = BorgVault("databases", local_repository(path), PASSPHRASE)
         case _:
-            box: BorgServer = request.getfixturevalue("contract_box")
+            box: BorgServer = request.getfixturevalue("shared_borg_server")
             instance = BorgVault("databases", remote_repository(box, "suite"), PASSPHRASE)
     instance.create()
     return instance
 
 
 @pytest.fixture(params=["memory", "local", "ssh"])
-def empty_place(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
+def uninitialized_vault(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
     """Return each implementation at a location without a repository."""
     match request.param:
         case "memory":
@@ -80,7 +82,7 @@ def empty_place(request: pytest.FixtureRequest, tmp_path: Path) -> Vault:
         case "local":
             return BorgVault("databases", local_repository(tmp_path / "nothing"), PASSPHRASE)
         case _:
-            box: BorgServer = request.getfixturevalue("contract_box")
+            box: BorgServer = request.getfixturevalue("shared_borg_server")
             return BorgVault("databases", remote_repository(box, "nothing"), PASSPHRASE)
 
 

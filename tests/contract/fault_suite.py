@@ -25,91 +25,95 @@ SHORT = 4.0
 
 
 class FaultSuite:
-    """Subclasses provide the fixtures ``make``, ``there``, ``stirred``, ``no_op`` and ``remains``."""
+    """Subclasses provide ``make_fault``, ``has_effect``, ``trigger_effect``, ``no_op`` and ``list_leftovers``."""
 
     @pytest.fixture
-    def stirred(self) -> Callable[[], object]:
+    def trigger_effect(self) -> Callable[[], object]:
         """Return a function that triggers the effect, for example by sending a packet."""
         return lambda: None
 
     @pytest.fixture
-    def remains(self) -> Callable[[], str]:
+    def list_leftovers(self) -> Callable[[], str]:
         """Return a function that describes leftovers of the fault, or returns an empty string."""
         return lambda: ""
 
     def test_prepare_names_targets_and_changes_nothing(
-        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+        self, make_fault: FaultFactory, has_effect: EffectCheck, list_leftovers: Callable[[], str]
     ) -> None:
-        found = make().prepare()
-        assert found.obstacle == ""
-        assert found.affected_nodes
-        assert not there()
-        assert remains() == ""
+        preparation = make_fault().prepare()
+        assert preparation.obstacle == ""
+        assert preparation.affected_nodes
+        assert not has_effect()
+        assert list_leftovers() == ""
 
-    def test_inject_is_refused_without_an_armed_revert(self, make: FaultFactory, there: EffectCheck) -> None:
-        fault = make()
+    def test_inject_is_refused_without_an_armed_revert(self, make_fault: FaultFactory, has_effect: EffectCheck) -> None:
+        fault = make_fault()
         fault.prepare()
         with pytest.raises(FaultFailed):
             fault.inject()
-        assert not there()
+        assert not has_effect()
 
     def test_fault_is_injected_confirmed_and_reverted(
-        self, make: FaultFactory, there: EffectCheck, stirred: Callable[[], object], remains: Callable[[], str]
+        self,
+        make_fault: FaultFactory,
+        has_effect: EffectCheck,
+        trigger_effect: Callable[[], object],
+        list_leftovers: Callable[[], str],
     ) -> None:
-        fault = make()
+        fault = make_fault()
         assert fault.prepare().obstacle == ""
         assert fault.arm(LONG)
         assert fault.confirm() == ""
-        assert not there()
+        assert not has_effect()
         assert fault.inject()
-        assert there()
-        stirred()
+        assert has_effect()
+        trigger_effect()
         until(fault.confirm, every=0.2)
         assert fault.revert()
-        assert not there()
-        assert remains() == ""
+        assert not has_effect()
+        assert list_leftovers() == ""
         assert fault.revert()
-        assert not there()
+        assert not has_effect()
 
     def test_revert_before_injection_leaves_nothing(
-        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+        self, make_fault: FaultFactory, has_effect: EffectCheck, list_leftovers: Callable[[], str]
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.revert()
-        assert not there()
-        assert remains() == ""
+        assert not has_effect()
+        assert list_leftovers() == ""
         with pytest.raises(FaultFailed):
             fault.inject()
 
     def test_another_process_can_revert_the_fault(
-        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+        self, make_fault: FaultFactory, has_effect: EffectCheck, list_leftovers: Callable[[], str]
     ) -> None:
         """This is how a fault is cleaned up after drkit was killed."""
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
-        make().revert()
-        assert not there()
-        assert remains() == ""
+        make_fault().revert()
+        assert not has_effect()
+        assert list_leftovers() == ""
 
     def test_timer_reverts_the_fault_without_drkit(
-        self, make: FaultFactory, there: EffectCheck, remains: Callable[[], str]
+        self, make_fault: FaultFactory, has_effect: EffectCheck, list_leftovers: Callable[[], str]
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(SHORT)
         fault.inject()
-        until(lambda: not there(), every=0.1)
-        until(lambda: remains() == "", every=0.1)
+        until(lambda: not has_effect(), every=0.1)
+        until(lambda: list_leftovers() == "", every=0.1)
 
     @pytest.mark.usefixtures("no_op")
     def test_fault_without_effect_is_not_confirmed(
-        self, make: FaultFactory, there: EffectCheck, stirred: Callable[[], object]
+        self, make_fault: FaultFactory, has_effect: EffectCheck, trigger_effect: Callable[[], object]
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
-        assert not there()
-        stirred()
+        assert not has_effect()
+        trigger_effect()
         assert fault.confirm() == ""
         fault.revert()

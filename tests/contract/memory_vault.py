@@ -77,9 +77,9 @@ class MemoryVault:
         stream.finish()
         sha256 = hashlib.sha256(content).hexdigest()
         archive_id = hashlib.sha256(f"{name}\x00{file_name}\x00{comment}\x00{sha256}".encode()).hexdigest()
-        known = {entry.sha256 for entry in repository.values()}
+        stored_digests = {entry.sha256 for entry in repository.values()}
         repository[name] = _Entry(bytes(content), comment, archive_id, sha256)
-        added = 0 if sha256 in known else len(content)
+        added = 0 if sha256 in stored_digests else len(content)
         return StoredArchive(Archive(name, archive_id), len(content), sha256, added)
 
     @contextmanager
@@ -96,9 +96,8 @@ class MemoryVault:
     def compact(self) -> None:
         self._repository()
 
-    def check(self, progress: Callable[[str], None] = lambda _: None) -> None:
+    def check(self) -> None:
         for name, entry in self._repository().items():
-            progress(name)
             if hashlib.sha256(entry.content).hexdigest() != entry.sha256:
                 raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
 

@@ -38,9 +38,9 @@ MARK = "31415"
 
 def shell(node: Node, script: str, *arguments: str) -> str:
     """Run a shell script on the node and return its output."""
-    done = node.run(["sh", "-c", script, "sh", *arguments], deadline=30)
-    assert done.status == 0, done.stderr
-    return done.stdout.decode(errors="replace")
+    result = node.run(["sh", "-c", script, "sh", *arguments], deadline=30)
+    assert result.status == 0, result.stderr
+    return result.stdout.decode(errors="replace")
 
 
 def sleeping(node: Node, mark: str) -> bool:
@@ -84,21 +84,21 @@ class NodeSuite:
         assert node.name == "server-1"
 
     def test_run_returns_status_stdout_and_stderr(self, node: Node) -> None:
-        done = node.run(["sh", "-c", "printf 'a\\0\\377'; echo words >&2; exit 255"], deadline=30)
-        assert (done.status, done.stdout, done.stderr.strip()) == (255, b"a\0\xff", "words")
+        result = node.run(["sh", "-c", "printf 'a\\0\\377'; echo words >&2; exit 255"], deadline=30)
+        assert (result.status, result.stdout, result.stderr.strip()) == (255, b"a\0\xff", "words")
 
     def test_missing_program_returns_status_127(self, node: Node) -> None:
-        done = node.run(["drkit-no-such-program", "x"], deadline=30)
-        assert done.status == 127
-        assert "drkit-no-such-program" in done.stderr
+        result = node.run(["drkit-no-such-program", "x"], deadline=30)
+        assert result.status == 127
+        assert "drkit-no-such-program" in result.stderr
 
     def test_arguments_are_passed_unchanged(self, node: Node) -> None:
 
         @settings(max_examples=15, deadline=None)
         @given(st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=30), max_size=5))
         def check(arguments: list[str]) -> None:
-            done = node.run(["sh", "-c", 'for a; do printf "%s\\0" "$a"; done', "sh", *arguments], deadline=30)
-            assert done.stdout == b"".join(argument.encode() + b"\0" for argument in arguments)
+            result = node.run(["sh", "-c", 'for a; do printf "%s\\0" "$a"; done', "sh", *arguments], deadline=30)
+            assert result.stdout == b"".join(argument.encode() + b"\0" for argument in arguments)
 
         check()
         check.hypothesis.inner_test(["", "'", '"', "\\", "a\n b", "*", "-n", "$HOME `id` !1", "~", "\r\t"])  # type: ignore[attr-defined]
@@ -178,8 +178,8 @@ class NodeSuite:
         content = os.urandom(size)
         for mode in (0o644, 0o600):
             node.send(path, pieces(content), size=size, sha256=digest(content), mode=mode)
-            found = shell(node, 'sha256sum <"$1"; stat -c %a "$1"; ls "$2" | wc -l', path, directory).split()
-            assert found == [digest(content), "-", f"{mode:o}", "2"]
+            output = shell(node, 'sha256sum <"$1"; stat -c %a "$1"; ls "$2" | wc -l', path, directory).split()
+            assert output == [digest(content), "-", f"{mode:o}", "2"]
 
     @pytest.mark.parametrize("size", [100_000, 300_000, 5_000_000])
     def test_send_with_wrong_size_or_digest_keeps_the_old_file(self, node: Node, directory: str, size: int) -> None:
@@ -227,9 +227,9 @@ class NodeSuite:
                 assert connection.getresponse().status == 200
                 connection.close()
 
-    def test_killing_drkit_stops_the_program_and_its_children(self, node: Node, killed_while: str) -> None:
+    def test_killing_drkit_stops_the_program_and_its_children(self, node: Node, node_script: str) -> None:
         mark = f"{MARK}3"
-        script = f"{killed_while}\nwith node.open(['sh', '-c', 'sleep {mark} & sleep {mark}; true']): time.sleep(60)"
+        script = f"{node_script}\nwith node.open(['sh', '-c', 'sleep {mark} & sleep {mark}; true']): time.sleep(60)"
         child = os.posix_spawn(sys.executable, [sys.executable, "-c", script], os.environ)
         try:
             until(lambda: sleeping(node, mark), seconds=20)

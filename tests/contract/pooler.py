@@ -65,20 +65,20 @@ class Pooler:
 def pooler(server: Dsn, *, by_transaction: bool) -> Iterator[Dsn]:
     """Run a pooler in front of a database and yield its DSN."""
     pool = Pooler(server, by_transaction=by_transaction)
-    with socket.create_server(("127.0.0.1", 0)) as listening:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def accept() -> None:
             with suppress(OSError):
                 while True:
-                    client, _ = listening.accept()
+                    client, _ = listener.accept()
                     threading.Thread(target=pool.serve, args=(client,), daemon=True).start()
 
         threading.Thread(target=accept, daemon=True).start()
-        port = str(listening.getsockname()[1])
+        port = str(listener.getsockname()[1])
         try:
             yield Dsn({**server.parameters, "host": "127.0.0.1", "port": port}, server.password)
         finally:
-            listening.shutdown(socket.SHUT_RDWR)
+            listener.shutdown(socket.SHUT_RDWR)
             pool.close()
 
 
@@ -111,10 +111,10 @@ def _read_message(connection: socket.socket) -> tuple[bytes, bytes, bytes]:
 
 
 def _read_exactly(connection: socket.socket, size: int) -> bytes:
-    found = b""
-    while len(found) < size:
-        block = connection.recv(size - len(found))
+    data = b""
+    while len(data) < size:
+        block = connection.recv(size - len(data))
         if not block:
             raise EOFError
-        found += block
-    return found
+        data += block
+    return data

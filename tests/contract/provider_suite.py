@@ -18,87 +18,89 @@ if TYPE_CHECKING:
 
 
 class ProviderSuite:
-    """Subclasses provide the fixtures ``provider`` and ``wanted``, and ``name`` if they support DNS."""
+    """Subclasses provide the fixtures ``provider`` and ``desired``, and ``name`` if they support DNS."""
 
     @pytest.fixture
     def name(self) -> str:
         """Return a name in the provider's DNS zone, or an empty string if it has no zone."""
         return ""
 
-    def test_check_passes_and_is_repeatable(self, provider: Provider, wanted: DesiredResources) -> None:
-        assert provider.check(wanted) == provider.check(wanted)
+    def test_check_passes_and_is_repeatable(self, provider: Provider, desired: DesiredResources) -> None:
+        assert provider.check(desired) == provider.check(desired)
 
-    def test_second_run_adopts_the_resources_of_the_first(self, provider: Provider, wanted: DesiredResources) -> None:
+    def test_second_run_adopts_the_resources_of_the_first(self, provider: Provider, desired: DesiredResources) -> None:
         first = (
-            provider.ensure_shared_resources(wanted),
-            [provider.ensure_server(wanted, server.name) for server in wanted.servers],
+            provider.ensure_shared_resources(desired),
+            [provider.ensure_server(desired, server.name) for server in desired.servers],
         )
         second = (
-            provider.ensure_shared_resources(wanted),
-            [provider.ensure_server(wanted, server.name) for server in wanted.servers],
+            provider.ensure_shared_resources(desired),
+            [provider.ensure_server(desired, server.name) for server in desired.servers],
         )
         assert first == second
 
-    def test_each_server_has_its_name_old_node_and_address(self, provider: Provider, wanted: DesiredResources) -> None:
-        provider.ensure_shared_resources(wanted)
-        found = [provider.ensure_server(wanted, server.name) for server in wanted.servers]
-        assert [(server.name, server.node_name) for server in found] == [
-            (server.name, server.node_name) for server in wanted.servers
+    def test_each_server_has_its_name_old_node_and_address(self, provider: Provider, desired: DesiredResources) -> None:
+        provider.ensure_shared_resources(desired)
+        servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+        assert [(server.name, server.node_name) for server in servers] == [
+            (server.name, server.node_name) for server in desired.servers
         ]
-        assert len({server.address for server in found}) == len(found)
-        assert {server.address for server in found} <= provider.server_addresses(wanted)
-        created = [] if provider.name == "ssh" else found
-        running = provider.running_servers(wanted.restore_id)
+        assert len({server.address for server in servers}) == len(servers)
+        assert {server.address for server in servers} <= provider.server_addresses(desired)
+        created = [] if provider.name == "ssh" else servers
+        running = provider.running_servers(desired.restore_id)
         assert set(running) == {server.name for server in created}
         assert all(server.address in running[server.name] for server in created)
 
-    def test_fencing_reports_every_old_server(self, provider: Provider, wanted: DesiredResources) -> None:
-        assert [server.name for server in provider.old_server_statuses(wanted)] == [
-            server.name for server in wanted.old_servers
+    def test_fencing_reports_every_old_server(self, provider: Provider, desired: DesiredResources) -> None:
+        assert [server.name for server in provider.old_server_statuses(desired)] == [
+            server.name for server in desired.old_servers
         ]
-        fenced = provider.fence(wanted)
-        assert provider.old_server_statuses(wanted) == fenced
+        fenced = provider.fence(desired)
+        assert provider.old_server_statuses(desired) == fenced
         assert all(server.off for server in fenced if server.exists)
 
-    def test_load_balancer_targets_only_the_new_servers(self, provider: Provider, wanted: DesiredResources) -> None:
-        provider.ensure_shared_resources(wanted)
-        for server in wanted.servers:
-            provider.ensure_server(wanted, server.name)
-        found = provider.ensure_load_balancer(wanted)
-        assert found == provider.ensure_load_balancer(wanted)
-        if found is None:
-            assert wanted.balancer is None
-            assert provider.target_health(wanted) == ()
+    def test_load_balancer_targets_only_the_new_servers(self, provider: Provider, desired: DesiredResources) -> None:
+        provider.ensure_shared_resources(desired)
+        for server in desired.servers:
+            provider.ensure_server(desired, server.name)
+        balancer = provider.ensure_load_balancer(desired)
+        assert balancer == provider.ensure_load_balancer(desired)
+        if balancer is None:
+            assert desired.balancer is None
+            assert provider.target_health(desired) == ()
         else:
-            assert wanted.balancer is not None
-            assert set(found.targets) == set(wanted.balancer.targets)
-            assert {health.target for health in provider.target_health(wanted)} <= set(found.targets)
+            assert desired.balancer is not None
+            assert set(balancer.targets) == set(desired.balancer.targets)
+            assert {health.target for health in provider.target_health(desired)} <= set(balancer.targets)
 
     def test_dns_change_is_idempotent_and_reverted_by_destroy(
-        self, provider: Provider, wanted: DesiredResources, name: str
+        self, provider: Provider, desired: DesiredResources, name: str
     ) -> None:
         after = DnsRecordSet(name or "example.com", "A", ("198.51.100.9",), 60)
         if not name:
             with pytest.raises(PreflightFailed):
-                provider.set_dns_record(wanted.restore_id, after)
+                provider.set_dns_record(desired.restore_id, after)
             return
         before = provider.get_dns_record(name, "A")
         assert before is not None
-        change = provider.set_dns_record(wanted.restore_id, after)
+        change = provider.set_dns_record(desired.restore_id, after)
         assert change.before == before
         assert provider.get_dns_record(name, "A") == after
-        assert provider.set_dns_record(wanted.restore_id, after) == change
-        provider.destroy(wanted.restore_id)
+        assert provider.set_dns_record(desired.restore_id, after) == change
+        provider.destroy(desired.restore_id)
         assert provider.get_dns_record(name, "A") == before
 
-    def test_regular_restore_never_expires(self, provider: Provider, wanted: DesiredResources) -> None:
-        provider.ensure_shared_resources(wanted)
-        provider.ensure_server(wanted, wanted.servers[0].name)
+    def test_regular_restore_never_expires(self, provider: Provider, desired: DesiredResources) -> None:
+        provider.ensure_shared_resources(desired)
+        provider.ensure_server(desired, desired.servers[0].name)
         assert provider.expired_rehearsals(datetime.max.replace(tzinfo=UTC)) == ()
 
-    def test_rehearsal_is_listed_as_expired_until_destroyed(self, provider: Provider, wanted: DesiredResources) -> None:
+    def test_rehearsal_is_listed_as_expired_until_destroyed(
+        self, provider: Provider, desired: DesiredResources
+    ) -> None:
         expires = datetime(2026, 3, 1, 12, tzinfo=UTC)
-        rehearsal = for_rehearsal(wanted, format_timestamp(expires))
+        rehearsal = for_rehearsal(desired, format_timestamp(expires))
         provider.ensure_shared_resources(rehearsal)
         provider.ensure_server(rehearsal, rehearsal.servers[0].name)
         assert provider.expired_rehearsals(expires - timedelta(seconds=1)) == ()
@@ -107,14 +109,14 @@ class ProviderSuite:
         assert provider.expired_rehearsals(expires) == ()
 
     def test_destroy_is_idempotent_and_limited_to_its_restore(
-        self, provider: Provider, wanted: DesiredResources
+        self, provider: Provider, desired: DesiredResources
     ) -> None:
-        provider.ensure_shared_resources(wanted)
-        for server in wanted.servers:
-            provider.ensure_server(wanted, server.name)
-        provider.ensure_load_balancer(wanted)
+        provider.ensure_shared_resources(desired)
+        for server in desired.servers:
+            provider.ensure_server(desired, server.name)
+        provider.ensure_load_balancer(desired)
         assert provider.destroy("another-restore") == ()
-        removed = provider.destroy(wanted.restore_id)
-        assert provider.destroy(wanted.restore_id) == ()
+        removed = provider.destroy(desired.restore_id)
+        assert provider.destroy(desired.restore_id) == ()
         if provider.name != "ssh":
-            assert {item.name for item in wanted.servers} <= {item.name for item in removed}
+            assert {item.name for item in desired.servers} <= {item.name for item in removed}

@@ -13,7 +13,7 @@ import yaml
 
 from drkit.common.config.loader import load_config
 from drkit.points.signing import load_or_create_signer
-from drkit.schedule.cronjobs.kustomize import render_tree as kustomize_render_tree
+from drkit.schedule.cronjobs.kustomize import render_tree
 from tests.lab.lab_commands import kubectl
 from tests.lab.site import DRKIT
 from tests.lab.waiting import until
@@ -43,7 +43,7 @@ def import_image(lab: Lab) -> None:
         assert saved.returncode == 0
 
 
-def render_tree(
+def render_lab_tree(
     lab: Lab,
     directory: Path,
     *,
@@ -69,7 +69,7 @@ def render_tree(
         changed |= {"schedule": {"drills": {"cron": "0 1 1 1 *", "suite": SUITE}}, "drills": dict(drills)}
     _make_paths_absolute(changed, Path(lab["config"]).parent)
     (directory / "drkit.yaml").write_text(json.dumps(changed))
-    return kustomize_render_tree(load_config(directory / "drkit.yaml"), "lab", {}, {})
+    return render_tree(load_config(directory / "drkit.yaml"), "lab", {}, {})
 
 
 def _make_paths_absolute(document: Any, directory: Path) -> None:
@@ -123,10 +123,10 @@ def applied(lab: Lab, manifest: str) -> Iterator[None]:
 
 def psql(lab: Lab, script: str) -> None:
     """Run a script on the primary in autocommit mode."""
-    result = kubectl(lab, "get", "cluster", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}")
-    argv = ["exec", "-i", "-n", "postgres", result.out.strip(), "-c", "postgres", "--"]
-    done = kubectl(lab, *argv, "psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", "postgres", stdin=script)
-    assert done.status == 0, done.err
+    primary = kubectl(lab, "get", "cluster", "main-db", "-n", "postgres", "-o", "jsonpath={.status.currentPrimary}")
+    argv = ["exec", "-i", "-n", "postgres", primary.out.strip(), "-c", "postgres", "--"]
+    result = kubectl(lab, *argv, "psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", "postgres", stdin=script)
+    assert result.status == 0, result.err
 
 
 def run_job(lab: Lab, job: str, namespace: str, seconds: float) -> None:

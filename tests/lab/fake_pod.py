@@ -47,7 +47,7 @@ class LocalPod:
         stdin: bool = False,  # noqa: ARG002 - it is a pipe in any case
     ) -> Iterator[LocalExecution]:
         """Start a program as a container runtime does: as a session leader with a clean environment."""
-        local_argv = [word.replace(SOCKETS, str(self._directory)) for word in argv]
+        local_argv = [argument.replace(SOCKETS, str(self._directory)) for argument in argv]
         env = {
             "PATH": f"{self._postgres.bin_dir}:{os.environ['PATH']}",
             "PGPORT": str(self._postgres.port),

@@ -94,7 +94,7 @@ class LeakDetector:
         line, variables = command_line(pid), environment(pid)
         if not line or line != command_line(pid):
             return  # the process exited or called exec
-        self.programs.update(Path(word).name for word in line[:6])
+        self.programs.update(Path(argument).name for argument in line[:6])
         self._add(f"arguments of {pid}", " ".join(line).encode())
         if not _is_drkit(line):  # the user passes secrets to drkit itself in the environment
             self._add(f"variables of {pid} ({line[0]})", variables.encode())

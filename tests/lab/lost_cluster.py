@@ -244,8 +244,8 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     cron_options = ("--image", image, "--schedule", "* * * * *", "--", "true")
     result = kubectl(lab, "create", "cronjob", "often", "-n", "docfast", *cron_options)
     assert result.status == 0, result
-    done = wait_for_command(site.start("backup", "--json"))
-    assert done.status == 0, f"{done.out}\n{done.err}"
+    backup = wait_for_command(site.start("backup", "--json"))
+    assert backup.status == 0, f"{backup.out}\n{backup.err}"
     topology = extra_nodes.require_lab(engine, lab["name"])
     for node in topology.nodes:
         container = containers.get(engine, node.name)

@@ -31,9 +31,9 @@ class Plane:
         self.running = running
         self.api: HttpApi = connect(running.access, BULK_LIMITS)
 
-    def kubectl(self, *words: str, stdin: str = "") -> str:
+    def kubectl(self, *arguments: str, stdin: str = "") -> str:
         """Run a kubectl command that must succeed and return its output."""
-        argv = [str(self.running.programs / "kubectl"), f"--kubeconfig={self.running.kubeconfig}", *words]
+        argv = [str(self.running.programs / "kubectl"), f"--kubeconfig={self.running.kubeconfig}", *arguments]
         result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=120, check=False)
         assert result.returncode == 0, result.stderr
         return result.stdout

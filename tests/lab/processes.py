@@ -58,5 +58,5 @@ def find_descendant(pid: int, program: str) -> int | None:
 def find_descendants(pid: int, program: str) -> Iterator[int]:
     """Yield the descendants of ``pid`` that run ``program``."""
     for child in descendants(pid):
-        if any(Path(word).name == program for word in command_line(child)[:2]):
+        if any(Path(argument).name == program for argument in command_line(child)[:2]):
             yield child

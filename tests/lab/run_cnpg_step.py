@@ -1,8 +1,8 @@
 """Run one step of a CloudNativePG restore in a separate process that a test can kill.
 
-Usage: ``python -m tests.lab.run_cnpg_step CONFIG NAMESPACE/CLUSTER RESTORE [again] STEP [DATABASE]``
+Usage: ``python -m tests.lab.run_cnpg_step CONFIG NAMESPACE/CLUSTER RESTORE [resumed] STEP [DATABASE]``
 
-``again`` marks the step as started by an earlier attempt.
+``resumed`` marks the step as started by an earlier attempt.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from drkit.points.archive_reader import stream_archive
 from drkit.points.catalog import open_descriptor, read_catalog
 from drkit.points.selection import select_newest
 from drkit.restore.databases import cnpg_recreate, load_and_verify, target_database
-from drkit.restore.databases.cnpg_recreate import SECRETS
 from drkit.restore.databases.failover_retry import PrimaryDestination
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.staging_database import application_name
 from drkit.restore.databases.target_database import TargetDatabase
 from drkit.restore.nodes.cluster_api import list_items
+from drkit.restore.nodes.stale_objects import SECRETS
 from drkit.restore.objects import owners
 
 if TYPE_CHECKING:
@@ -61,8 +61,8 @@ class RestoreSteps:
             self.sources |= {source.name: source for source in entries if source.name == selected.source.name}
 
     def target_database(self, database: str) -> TargetDatabase:
-        at = PrimaryDestination(self.kube, self.cluster, database, application_name(self.restore))
-        return TargetDatabase(at, self.sources[f"database/{self.cluster}/{database}"])
+        destination = PrimaryDestination(self.kube, self.cluster, database, application_name(self.restore))
+        return TargetDatabase(destination, self.sources[f"database/{self.cluster}/{database}"])
 
     def database_names(self) -> list[str]:
         """Return the names of the backed-up databases, except ``postgres``."""
@@ -74,15 +74,15 @@ class RestoreSteps:
         details = {name: self.target_database(name).source.details for name in self.database_names()}
         return cnpg_recreate.remove_old_cluster(self.kube, self.cluster, details, self.restore)
 
-    def make(self) -> Any:
+    def create_cluster(self) -> Any:
         return cnpg_recreate.create_cluster(self.kube, self.cluster, self.restore).pod
 
     def roles(self) -> Any:
         source = self.sources[f"globals/{self.cluster}"]
         blocks: list[bytes] = []
         stream_archive(self._vault(source), source, blocks.append)
-        at = PrimaryDestination(self.kube, self.cluster, "postgres", application_name(self.restore))
-        return load_and_verify.create_roles(at, b"".join(blocks).decode(), None)
+        destination = PrimaryDestination(self.kube, self.cluster, "postgres", application_name(self.restore))
+        return load_and_verify.create_roles(destination, b"".join(blocks).decode(), None)
 
     def owners(self) -> Any:
         """Make the new Cluster the owner of its Secrets."""
@@ -90,25 +90,25 @@ class RestoreSteps:
             self.kube, owners.find_annotated(SECRETS, list_items(self.kube, SECRETS.path)), seconds=20
         )
 
-    def whole(self, database: str) -> Any:
+    def restore_database(self, database: str) -> Any:
         """Run every step for one database and return the warnings."""
-        place = self.target_database(database)
-        target_database.check_database(place, must_be_empty=True)
-        warnings = load_and_verify.create_database(place)
-        self.load(database, again=False)
+        target = self.target_database(database)
+        target_database.check_database(target, must_be_empty=True)
+        warnings = load_and_verify.create_database(target)
+        self.load(database, resumed=False)
         for step in (
             load_and_verify.analyze_database,
             load_and_verify.verify_database,
             load_and_verify.rename_database,
         ):
-            step(place)
-        return warnings + load_and_verify.restore_properties(place)
+            step(target)
+        return warnings + load_and_verify.restore_properties(target)
 
-    def load(self, database: str, *, again: bool) -> Any:
-        place = self.target_database(database)
+    def load(self, database: str, *, resumed: bool) -> Any:
+        target = self.target_database(database)
         with PlainReporter().task(f"loading {database}") as task:
-            origin = DumpOrigin(self._vault(place.source), None, Path("/nonexistent"), task)
-            load_and_verify.load_dump(place, origin, sessions=JOBS, resumed=again)
+            origin = DumpOrigin(self._vault(target.source), None, Path("/nonexistent"), task)
+            load_and_verify.load_dump(target, origin, sessions=JOBS, resumed=resumed)
 
     def _vault(self, source: SourceEntry) -> Vault:
         return self.vaults[source.vault]
@@ -117,13 +117,13 @@ class RestoreSteps:
 def main(arguments: list[str]) -> None:
     """Run one step and print its result as JSON."""
     config, cluster_name, restore, *args = arguments
-    resumed = args[0] == "again"
+    resumed = args[0] == "resumed"
     step, *step_args = args[1:] if resumed else args
     steps = RestoreSteps(Path(config), cluster_name, restore)
     if step in DATABASE_STEPS:
         result = DATABASE_STEPS[step](steps.target_database(*step_args))
     elif step == "load":
-        result = steps.load(*step_args, again=resumed)
+        result = steps.load(*step_args, resumed=resumed)
     else:
         result = getattr(steps, step)(*step_args)
     print(json.dumps(result))  # noqa: T201 - read by the parent process

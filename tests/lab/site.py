@@ -65,7 +65,7 @@ class Site:
         url: str = "vault",
         vault: str = "",
         copies: Mapping[str, str] | None = None,
-        more: str = "",
+        extra_yaml: str = "",
     ) -> None:
         """Write ``drkit.yaml``.
 
@@ -85,14 +85,16 @@ class Site:
         lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]
         if targets is not None:
             lines += ["clusters:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]
-        self.config.write_text("\n".join([*lines, more, ""]), encoding="utf-8")
+        self.config.write_text("\n".join([*lines, extra_yaml, ""]), encoding="utf-8")
 
-    def _database_lines(self, indent: str, prefix: str, databases: Mapping[str, str], more: str = "") -> list[str]:
+    def _database_lines(
+        self, indent: str, prefix: str, databases: Mapping[str, str], extra_yaml: str = ""
+    ) -> list[str]:
         lines = []
         for number, (name, database) in enumerate(databases.items()):
             secret = self.path / f"{prefix}-{number}.dsn"
             secret.write_text(self.postgres.address(database))
-            lines.append(f"{indent}- {{name: {json.dumps(name)}, dsn: {{file: {secret.name}}}{more}}}")
+            lines.append(f"{indent}- {{name: {json.dumps(name)}, dsn: {{file: {secret.name}}}{extra_yaml}}}")
         return lines
 
     def env(self) -> dict[str, str]:
@@ -134,7 +136,7 @@ class Site:
         """Run a command block and assert the exit status that the runbook documents."""
         env = self.env()
         env["PATH"] = f"{Path(DRKIT).parent}:{env['PATH']}"
-        result = subprocess.run(
+        completed = subprocess.run(
             ["sh", "-e", "-c", block.text],
             cwd=self.path,
             env=env,
@@ -143,21 +145,21 @@ class Site:
             timeout=_DEADLINE,
             check=False,
         )
-        ran = CommandResult(result.returncode, result.stdout, result.stderr)
-        assert ran.status == block.status, f"{block.text}{ran}"
-        return ran
+        result = CommandResult(completed.returncode, completed.stdout, completed.stderr)
+        assert result.status == block.status, f"{block.text}{result}"
+        return result
 
     def borg(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run Borg directly on the site's vault, bypassing drkit."""
         env = {**self.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_EXIT_CODES": "modern", "BORG_REPO": str(self.vault)}
         env |= {"BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes", "BORG_BASE_DIR": str(self.path / "other-borg")}
         env["BORG_SELFTEST"] = "disabled"
-        result = subprocess.run(
+        completed = subprocess.run(
             [BORG, *arguments], env=env, cwd=self.path, capture_output=True, text=True, timeout=_DEADLINE, check=False
         )
-        ran = CommandResult(result.returncode, result.stdout, result.stderr)
-        assert expect is None or ran.status == expect, f"borg {' '.join(arguments)}: {ran}"
-        return ran
+        result = CommandResult(completed.returncode, completed.stdout, completed.stderr)
+        assert expect is None or result.status == expect, f"borg {' '.join(arguments)}: {result}"
+        return result
 
     def points(self) -> list[dict[str, Any]]:
         """Return the recovery points that ``drkit points`` lists."""

@@ -79,7 +79,7 @@ class SmallCluster:
     node_names: frozenset[str]
     bin_dirs: list[str] = field(default_factory=list)
 
-    def configure(self, target: Mapping[str, Any], *more: str, hosts: str = "") -> None:
+    def configure(self, target: Mapping[str, Any], *extra_lines: str, hosts: str = "") -> None:
         """Write a ``drkit.yaml`` with the cluster and its restore target.
 
         Args:
@@ -92,7 +92,7 @@ class SmallCluster:
         old_ssh = {"user": "root", "key": key, "known_hosts": self.lab["ssh"]["known_hosts"]}
         lines = [
             f"cluster: {{name: {self.lab['name']}, kubeconfig: {self.lab['kubeconfig']}, ssh: {json.dumps(old_ssh)}",
-            *(f"  , {entry}" for entry in more),
+            *(f"  , {entry}" for entry in extra_lines),
             "  }",
             "vaults: {cluster: {url: vault, passphrase: {file: passphrase}}}",
             f"clusters: {{{TARGET}: {json.dumps({**target, 'ssh': new_ssh})}}}",
@@ -129,7 +129,7 @@ class SmallCluster:
         result = wait_for_command(self.site.start("restore", "--to", TARGET, "--json", *arguments))
         assert result.status == 0, f"{result.status}\n{result.out}\n{result.err}"
         report: dict[str, Any] = result.json()
-        assert report["proofs_equal"] is True
+        assert report["verified"] is True
         assert {step["status"] for step in report["steps"]} == {"done"}
         return report
 

@@ -23,10 +23,10 @@ def _wipe_machine(site: Site, target: str) -> Path:
     return public_key
 
 
-def test_points_are_not_trusted_without_a_pinned_key(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_points_are_not_trusted_without_a_pinned_key(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
-    _wipe_machine(site, small)
+    _wipe_machine(site, small_database)
     listing = site.run("points", expect=12)
     assert "which is not trusted" in listing.err
     site.run("restore", "--into", "out", expect=12)
@@ -34,17 +34,19 @@ def test_points_are_not_trusted_without_a_pinned_key(site: Site, small: str) -> 
     assert "restore the key" in result.err
 
 
-def test_public_key_is_enough_to_list_verify_and_restore(site: Site, small: str, absent: Callable[..., str]) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+def test_public_key_is_enough_to_list_verify_and_restore(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     public_key = _wipe_machine(site, target)
     with site.config.open("a", encoding="utf-8") as config:
         config.write(f'trusted_keys: ["{public_key.read_text().strip()}"]\n')
     assert len(site.points()) == 1
     site.run("verify", "--deep")
-    assert site.points()[0]["verified"] is None, "only a machine with the signing key can note it"
+    assert site.points()[0]["verified"] is None, "recording the result requires the signing key"
     report = site.run("restore", "--to", "spare", "--json").json()
-    assert report["proofs_equal"] is True
+    assert report["verified"] is True
     with site.connect(target) as connection:
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)

@@ -93,88 +93,90 @@ class AppendOnlySite:
 
 
 @pytest.fixture
-def scene(site: Site, small: str, lab_directory: Path) -> Iterator[AppendOnlySite]:
+def append_only(site: Site, small_database: str, lab_directory: Path) -> Iterator[AppendOnlySite]:
     directory = Path(tempfile.mkdtemp(prefix="append-", dir=lab_directory))
     with run_borg_server(directory, append_only=True) as box:
         ssh = f"{{key: {box.key}, prune_key: {box.full_key}, known_hosts: {box.known_hosts}}}"
-        site.write({"shop": small}, url=box.url(REPOSITORY), vault=f", ssh: {ssh}, keep: {{daily: 1, weekly: 0}}")
+        site.write(
+            {"shop": small_database}, url=box.url(REPOSITORY), vault=f", ssh: {ssh}, keep: {{daily: 1, weekly: 0}}"
+        )
         yield AppendOnlySite(site, box)
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_prune_frees_space_with_its_own_key(scene: AppendOnlySite) -> None:
-    first, second, third = (scene.backup() for _ in range(3))
-    before = scene.segment_files()
-    removed = scene.site.run("prune", "--json").json()["vaults"]["databases"]["removed"]
+def test_prune_frees_space_with_its_own_key(append_only: AppendOnlySite) -> None:
+    first, second, third = (append_only.backup() for _ in range(3))
+    before = append_only.segment_files()
+    removed = append_only.site.run("prune", "--json").json()["vaults"]["databases"]["removed"]
     assert removed == [second, first]
-    assert scene.archives(third)
-    assert set(before) - set(scene.segment_files())
-    scene.site.run("verify")
-    scene.site.run("prune")
+    assert append_only.archives(third)
+    assert set(before) - set(append_only.segment_files())
+    append_only.site.run("verify")
+    append_only.site.run("prune")
 
 
-def test_deleted_point_stops_prune_and_the_runbook_recovers_it(scene: AppendOnlySite) -> None:
-    older, point = scene.backup(), scene.backup()
-    last = int((scene.repository / "transactions").read_text().splitlines()[-1].split()[1].rstrip(","))
-    archives = scene.archives(point)
-    scene.delete(*archives)
-    assert [point["id"] for point in scene.site.points()] == [older]
-    message = scene.assert_prune_refuses()
+def test_deleted_point_stops_prune_and_the_runbook_recovers_it(append_only: AppendOnlySite) -> None:
+    older, point = append_only.backup(), append_only.backup()
+    last = int((append_only.repository / "transactions").read_text().splitlines()[-1].split()[1].rstrip(","))
+    archives = append_only.archives(point)
+    append_only.delete(*archives)
+    assert [point["id"] for point in append_only.site.points()] == [older]
+    message = append_only.assert_prune_refuses()
     assert all(f"{name} is missing" in message for name in archives)
     for block in PAGE.blocks:
-        scene.run_block(block.text, last, block.status)
-    shutil.rmtree(scene.attacker_state)
-    *recovered, record_of_verify = scene.archives(point)
+        append_only.run_block(block.text, last, block.status)
+    shutil.rmtree(append_only.attacker_state)
+    *recovered, record_of_verify = append_only.archives(point)
     assert recovered == archives
     assert ".verified-" in record_of_verify
-    assert scene.site.run("prune", "--json").json()["vaults"]["databases"]["removed"] == [older]
-    scene.site.run("verify", "--deep")
+    assert append_only.site.run("prune", "--json").json()["vaults"]["databases"]["removed"] == [older]
+    append_only.site.run("verify", "--deep")
 
 
-def test_another_machine_detects_a_deleted_point_it_never_saw(scene: AppendOnlySite) -> None:
+def test_another_machine_detects_a_deleted_point_it_never_saw(append_only: AppendOnlySite) -> None:
     """The next descriptor tells the pruning machine which archives should exist."""
-    one = scene.site.config.read_text()
-    two = one.replace("\ndatabases:\n", "\ndatabases:\n  - {name: other, dsn: {file: from-0.dsn}}\n")
-    scene.site.config.write_text(two)
-    archives = scene.archives(scene.backup())  # retention keeps it: nothing else has the other database
-    scene.site.config.write_text(one)
-    scene.delete(*archives)
-    scene.backup()
-    shutil.rmtree(scene.site.path / "state/drkit/vaults")
-    message = scene.assert_prune_refuses()
+    one_database = append_only.site.config.read_text()
+    two_databases = one_database.replace("\ndatabases:\n", "\ndatabases:\n  - {name: other, dsn: {file: from-0.dsn}}\n")
+    append_only.site.config.write_text(two_databases)
+    archives = append_only.archives(append_only.backup())  # retention keeps it: nothing else has the other database
+    append_only.site.config.write_text(one_database)
+    append_only.delete(*archives)
+    append_only.backup()
+    shutil.rmtree(append_only.site.path / "state/drkit/vaults")
+    message = append_only.assert_prune_refuses()
     assert all(f"{name} is missing" in message for name in archives)
 
 
-def test_replaced_archive_stops_prune_even_without_local_state(scene: AppendOnlySite) -> None:
-    point = scene.backup()
-    shutil.rmtree(scene.site.path / "state/drkit/vaults")
-    (archive,) = [name for name in scene.archives(point) if "database" in name]
-    scene.delete(archive)
-    scene.attacker_borg("create", "--stdin-name", "database.dump", f"::{archive}", "-", content=b"nothing")
-    assert f"{archive} was replaced" in scene.assert_prune_refuses()
+def test_replaced_archive_stops_prune_even_without_local_state(append_only: AppendOnlySite) -> None:
+    point = append_only.backup()
+    shutil.rmtree(append_only.site.path / "state/drkit/vaults")
+    (archive,) = [name for name in append_only.archives(point) if "database" in name]
+    append_only.delete(archive)
+    append_only.attacker_borg("create", "--stdin-name", "database.dump", f"::{archive}", "-", content=b"nothing")
+    assert f"{archive} was replaced" in append_only.assert_prune_refuses()
 
 
-def test_forged_descriptor_with_a_genuine_summary_stops_prune(scene: AppendOnlySite) -> None:
-    point = scene.backup()
-    (name,) = [name for name in scene.archives(point) if name.endswith(".point")]
-    comment = scene.attacker_borg("list", "--format", "{comment}", "--glob-archives", name)
-    scene.delete(name)
+def test_forged_descriptor_with_a_genuine_summary_stops_prune(append_only: AppendOnlySite) -> None:
+    point = append_only.backup()
+    (name,) = [name for name in append_only.archives(point) if name.endswith(".point")]
+    comment = append_only.attacker_borg("list", "--format", "{comment}", "--glob-archives", name)
+    append_only.delete(name)
     args = ["create", "--comment", comment, "--stdin-name", "descriptor.json", f"::{name}", "-"]
-    scene.attacker_borg(*args, content=b"{}")
-    assert f"{name} was replaced" in scene.assert_prune_refuses()
-    shutil.rmtree(scene.site.path / "state/drkit/vaults")
-    shutil.rmtree(scene.site.path / "cache")
-    assert point in scene.assert_prune_refuses()
+    append_only.attacker_borg(*args, content=b"{}")
+    assert f"{name} was replaced" in append_only.assert_prune_refuses()
+    shutil.rmtree(append_only.site.path / "state/drkit/vaults")
+    shutil.rmtree(append_only.site.path / "cache")
+    assert point in append_only.assert_prune_refuses()
 
 
-def test_accepted_loss_no_longer_stops_prune(scene: AppendOnlySite) -> None:
-    first, second = scene.backup(), scene.backup()
-    (archive,) = [name for name in scene.archives(second) if "database" in name]
-    scene.delete(archive)
-    assert f"{archive} is missing" in scene.assert_prune_refuses()
-    scene.site.run("prune", "--accept-missing", first, expect=15)
-    assert archive in scene.site.run("prune", "--accept-missing", second).err
-    scene.site.run("prune")
-    (damaged,) = [point for point in scene.site.points() if point["id"] == second]
+def test_accepted_loss_no_longer_stops_prune(append_only: AppendOnlySite) -> None:
+    first, second = append_only.backup(), append_only.backup()
+    (archive,) = [name for name in append_only.archives(second) if "database" in name]
+    append_only.delete(archive)
+    assert f"{archive} is missing" in append_only.assert_prune_refuses()
+    append_only.site.run("prune", "--accept-missing", first, expect=15)
+    assert archive in append_only.site.run("prune", "--accept-missing", second).err
+    append_only.site.run("prune")
+    (damaged,) = [point for point in append_only.site.points() if point["id"] == second]
     assert damaged["missing"] == ["database/shop"]
-    assert first in [point["id"] for point in scene.site.points()]
+    assert first in [point["id"] for point in append_only.site.points()]

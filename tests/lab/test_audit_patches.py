@@ -50,7 +50,7 @@ _SERVER_MANAGED_FIELDS: Final = ("uid", "resourceVersion", "generation", "creati
 
 
 def findings_with_patches(case: Case) -> list[Finding]:
-    return [finding for finding in rule_findings(broken_cluster(case), case.rule) if finding.fix.by == "apply"]
+    return [finding for finding in rule_findings(broken_cluster(case), case.rule) if finding.fix.patch_kind == "apply"]
 
 
 PATCH_CASES: Final = [case for case in CASES if findings_with_patches(case)]

@@ -27,7 +27,7 @@ MORE_THAN_A_PAGE = 600
 LARGE = "/root/drkit-test-large"
 
 
-def configure(site: Site, lab: Lab, vault: str, kubeconfig: Path | None = None, more: str = "") -> None:
+def configure(site: Site, lab: Lab, vault: str, kubeconfig: Path | None = None, extra_yaml: str = "") -> None:
     """Write a ``drkit.yaml`` for the lab with the given cluster vault and a local database vault."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     ssh = f"user: root, key: {lab['ssh']['key']}, known_hosts: {lab['ssh']['known_hosts']}"
@@ -37,19 +37,19 @@ def configure(site: Site, lab: Lab, vault: str, kubeconfig: Path | None = None, 
         f"  cluster: {{{vault}, passphrase: {{file: passphrase}}}}",
         "  databases: {url: vault, passphrase: {file: passphrase}}",
         "databases: [{name: shop, dsn: {file: shop.dsn}}]",
-        more,
+        extra_yaml,
     ]
     site.config.write_text("\n".join([*lines, ""]))
 
 
 @pytest.fixture
-def shop(site: Site, small: str) -> None:
+def shop(site: Site, small_database: str) -> None:
     """Configure a database outside the cluster."""
-    (site.path / "shop.dsn").write_text(site.postgres.address(small))
+    (site.path / "shop.dsn").write_text(site.postgres.address(small_database))
 
 
 @pytest.fixture
-def crowd(lab: Lab) -> Iterator[str]:
+def large_namespace(lab: Lab) -> Iterator[str]:
     """Create a namespace with more ConfigMaps than fit on one list page."""
     namespace = f"test-{uuid4().hex[:8]}"
     assert kubectl(lab, "create", "namespace", namespace).status == 0
@@ -62,7 +62,9 @@ def crowd(lab: Lab) -> Iterator[str]:
     kubectl(lab, "delete", "namespace", namespace, "--wait=false")
 
 
-def test_export_is_complete_despite_transient_api_errors(lab: Lab, site: Site, shop: None, crowd: str) -> None:
+def test_export_is_complete_despite_transient_api_errors(
+    lab: Lab, site: Site, shop: None, large_namespace: str
+) -> None:
     """429 and 500 are retried, and a list with an expired continue token is restarted."""
     with flaky_api(Path(lab["kubeconfig"]), site.path) as proxy:
         proxy.faults = [
@@ -75,7 +77,7 @@ def test_export_is_complete_despite_transient_api_errors(lab: Lab, site: Site, s
         assert {status for status, _ in proxy.injected} == {410, 429, 500}
     assert sealed["complete"] is True
     site.run("restore", "--only", "manifests", "--into", "out")
-    paths = [path for path in (site.path / "out").rglob("one-*") if crowd in path.parts]
+    paths = [path for path in (site.path / "out").rglob("one-*") if large_namespace in path.parts]
     assert len([path for path in paths if path.suffix == ".yaml"]) == MORE_THAN_A_PAGE
 
 
@@ -98,7 +100,7 @@ def test_storage_box_filling_up_leaves_earlier_points_intact(lab: Lab, site: Sit
     with connect_node(lab, "server-1") as server:
         shell(server, f"head -c 30000000 /dev/urandom >{LARGE}")
         try:
-            configure(site, lab, vault, more=f"server_files: {{extra: [{LARGE}]}}")
+            configure(site, lab, vault, extra_yaml=f"server_files: {{extra: [{LARGE}]}}")
             result = site.run("backup", "--json", expect=3)
         finally:
             shell(server, f"rm {LARGE}")

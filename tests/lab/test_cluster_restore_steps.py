@@ -103,7 +103,7 @@ def objects() -> list[Object]:
 
 
 @pytest.fixture(scope="module")
-def sealed() -> Iterator[Exported]:
+def exported() -> Iterator[Exported]:
     """Export a cluster that contains the sample objects."""
     with plane() as old:
         definitions = (resources.files("drkit.lab.cnpg") / "crds.yaml").read_text(encoding="utf-8")
@@ -115,7 +115,7 @@ def sealed() -> Iterator[Exported]:
 
 
 @pytest.fixture
-def new() -> Iterator[Plane]:
+def new_cluster() -> Iterator[Plane]:
     with plane() as cluster:
         yield cluster
 
@@ -180,10 +180,10 @@ def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterato
     machines = cast("TargetMachines", SimpleNamespace(planned={}))
     api = cast("AdminApi", SimpleNamespace(api=lambda _: cluster.api))
     with ExitStack() as stack:
-        sealed = BackedUpObjects(vaults, sources, plan.request, stack)
+        backed_up = BackedUpObjects(vaults, sources, plan.request, stack)
         startup = NodeSteps(context, machines, cast("NodeSetups", None), api)
         yield ActionRunner(
-            {**startup.actions(), **ObjectSteps(context, machines, sealed, api).actions()}, FakeJournal([])
+            {**startup.actions(), **ObjectSteps(context, machines, backed_up, api).actions()}, FakeJournal([])
         )
 
 
@@ -193,22 +193,24 @@ def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
     return {obj["metadata"]["name"]: obj["spec"]["replicas"] for obj in listing}
 
 
-def test_database_clients_stay_suspended_until_released(sealed: Exported, new: Plane) -> None:
-    with action_runner(sealed, new) as runner:
+def test_database_clients_stay_suspended_until_released(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster) as runner:
         first = runner.run("apply")
-        assert replicas(new) == {"web": 0, "static": 2}
-        assert new.api.get(CRON)["spec"]["suspend"] is True
-        assert new.objects(CLUSTERS) == new.objects(POOLERS) == []
-        assert first["left_out"] == 2
-        assert new.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {"restore": RESTORE}
+        assert replicas(new_cluster) == {"web": 0, "static": 2}
+        assert new_cluster.api.get(CRON)["spec"]["suspend"] is True
+        assert new_cluster.objects(CLUSTERS) == new_cluster.objects(POOLERS) == []
+        assert first["excluded"] == 2
+        assert new_cluster.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {
+            "restore": RESTORE
+        }
         assert runner.run("apply")["applied"] == 0
         # The step that recreates the PostgreSQL cluster normally does this.
-        new.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
-        assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [0]
+        new_cluster.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
+        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [0]
         released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
         assert sorted(runner.run("resume-workloads")["resumed"]) == released
-        assert [pooler["spec"]["instances"] for pooler in new.objects(POOLERS)] == [1]
-        assert replicas(new) == {"web": 3, "static": 2}
+        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [1]
+        assert replicas(new_cluster) == {"web": 3, "static": 2}
         assert runner.run("resume-workloads")["resumed"] == []
         compared = runner.run("objects")
         assert compared["objects"]["apps/deployments"] == 2
@@ -216,16 +218,16 @@ def test_database_clients_stay_suspended_until_released(sealed: Exported, new: P
 
 
 def test_missing_object_is_named_and_changed_object_warns(
-    sealed: Exported, new: Plane, monkeypatch: pytest.MonkeyPatch
+    exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
-    with action_runner(sealed, new) as runner:
+    with action_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
         runner.run("objects")
-        assert [what for what, _, _ in runner.unrestored] == ["Pooler shop/db-pooler"]
-        new.make([obj for obj in objects() if obj["kind"] == "Pooler"])
-        new.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
+        assert [subject for subject, _, _ in runner.unrestored] == ["Pooler shop/db-pooler"]
+        new_cluster.make([obj for obj in objects() if obj["kind"] == "Pooler"])
+        new_cluster.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
         runner.run("objects")
         assert runner.journal.texts("warning") == [
             "apps/deployments shop/static differs from the backup: spec.replicas changed"
@@ -248,12 +250,12 @@ def operator() -> list[Object]:
     ]
 
 
-def test_operators_are_awaited_and_reported_if_not_ready(new: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
     with plane() as old:
         old.make(operator())
         exported = old.export()
     monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 2.0)
-    with action_runner(exported, new) as runner:
+    with action_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
         assert runner.run("objects")["operators"] == []
@@ -262,31 +264,34 @@ def test_operators_are_awaited_and_reported_if_not_ready(new: Plane, monkeypatch
         assert warning.endswith(", after 2 s of waiting")
         monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 60.0)
         # Without nodes, a Deployment only becomes ready by scaling to zero.
-        scaled = Timer(2.0, new.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
+        scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
         scaled.start()
         assert runner.run("objects")["operators"] == ["Deployment shop/operator"]
         scaled.join()
 
 
-def test_cluster_of_another_restore_is_refused(sealed: Exported, new: Plane) -> None:
+def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: Plane) -> None:
     record = {"metadata": {"name": "drkit-restore", "namespace": "kube-system"}, "data": {"restore": "another"}}
-    new.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
-    with action_runner(sealed, new) as runner, pytest.raises(TargetNotEmpty, match="belongs to restore another"):
+    new_cluster.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
+    with (
+        action_runner(exported, new_cluster) as runner,
+        pytest.raises(TargetNotEmpty, match="belongs to restore another"),
+    ):
         runner.run("apply")
-    assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}
+    assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
 
 
-def test_namespace_is_restored_under_another_name(sealed: Exported, new: Plane) -> None:
-    with action_runner(sealed, new, namespaces=(("shop", "store"),)) as runner:
+def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
         runner.run("apply")
-        assert replicas(new, "store") == {"web": 0, "static": 2}
-        assert "shop" not in {namespace["metadata"]["name"] for namespace in new.objects("/api/v1/namespaces")}
+        assert replicas(new_cluster, "store") == {"web": 0, "static": 2}
+        assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
         runner.run("resume-workloads")
-        assert replicas(new, "store") == {"web": 3, "static": 2}
+        assert replicas(new_cluster, "store") == {"web": 3, "static": 2}
 
 
-def test_declared_patches_are_idempotent_and_errors_name_their_index(sealed: Exported, new: Plane) -> None:
-    with action_runner(sealed, new) as runner:
+def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster) as runner:
         runner.run("apply")
     patch = {
         "apiVersion": "apps/v1",
@@ -296,28 +301,28 @@ def test_declared_patches_are_idempotent_and_errors_name_their_index(sealed: Exp
     }
     declared = ObjectPatch.model_validate(patch)
     for _ in range(2):
-        assert reapply_patches(new.api, [declared]) == ["Deployment shop/static"]
-    assert replicas(new)["static"] == 7
-    assert new.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"][0]["image"]
+        assert reapply_patches(new_cluster.api, [declared]) == ["Deployment shop/static"]
+    assert replicas(new_cluster)["static"] == 7
+    assert new_cluster.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"][0]["image"]
     absent = ObjectPatch.model_validate({**patch, "metadata": {"namespace": "shop", "name": "absent"}})
     with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment shop/absent: object not found"):
-        reapply_patches(new.api, [declared, absent])
+        reapply_patches(new_cluster.api, [declared, absent])
     with pytest.raises(ConfigurationError, match=r"patches\[0\]"):
-        reapply_patches(new.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
+        reapply_patches(new_cluster.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
 
 
-def test_unreachable_api_port_is_tunneled_through_the_server(new: Plane) -> None:
+def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane) -> None:
     node = LocalNode("server-1")
     with ExitStack() as stack:
-        route = ApiHost(node, "127.0.0.2", str(new.running.kubeconfig), direct=True)  # nothing listens there
+        route = ApiHost(node, "127.0.0.2", str(new_cluster.running.kubeconfig), direct=True)  # nothing listens there
         closed = AdminApi(lambda _: route, stack, needs_lease=False)
         assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
         assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
 
 
-def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new: Plane) -> None:
-    route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new.running.kubeconfig))
-    api, notes = connect(new.running.access, FAIL_FAST_LIMITS), list[str]()
+def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Plane) -> None:
+    route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
+    api, notes = connect(new_cluster.running.access, FAIL_FAST_LIMITS), list[str]()
     call = cast("Any", SimpleNamespace(restore="20260301T040000Z-abcdef", note=notes.append))
     with ExitStack() as stack, lease.acquire_lease(api, "drill worker-down"):
         live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_ST
 Lab = dict[str, Any]
 NAMESPACE = "postgres"
 NAME = "main-db"
-BULKY = "bulky"
+LARGE_DATABASE = "bulky"
 BULK = "create table bulk as select g, repeat(md5(g::text), 12) as t from generate_series(1, 500000) g"
 READER_PASSWORD = "the one of the reader"
 RESTORE_ID = "20260301t120000z-abc123"
@@ -69,7 +69,7 @@ class StepRunner:
         until(lambda: condition() or child.poll() is not None, _STEP_SECONDS, 0.05)
         child.kill()
         child.communicate()
-        return self.run(*(["again"] if words[0] == "load" else []), *words)
+        return self.run(*(["resumed"] if words[0] == "load" else []), *words)
 
     def is_running(self, program: str) -> bool:
         """Return whether ``program`` is running in the primary's pod."""
@@ -99,7 +99,7 @@ def main_db(workload: Lab) -> Iterator[PostgresPair]:
     pair = PostgresPair(workload, NAMESPACE, cluster["spec"]["imageName"], NAME)
     pair.wait_until_in_sync()
     pair.sql("postgres", f"create role reader login password '{READER_PASSWORD}'")
-    for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1"), (BULKY, "UTF8")):
+    for name, encoding in ((UNUSUAL_DATABASE, "UTF8"), (LATIN1_DATABASE, "LATIN1"), (LARGE_DATABASE, "UTF8")):
         locale = "template template0 lc_collate 'C' lc_ctype 'C'"
         pair.sql("postgres", f"create database {quote_identifier(name)} owner docfast encoding '{encoding}' {locale}")
     pair.sql(UNUSUAL_DATABASE, f"comment on database {quote_identifier(UNUSUAL_DATABASE)} is U&'\\00FCber'", *TABLES)
@@ -110,15 +110,15 @@ def main_db(workload: Lab) -> Iterator[PostgresPair]:
         "alter default privileges grant select on tables to reader",
     )
     pair.sql(LATIN1_DATABASE, f"alter database {quote_identifier(LATIN1_DATABASE)} set work_mem = '7MB'")
-    pair.sql(BULKY, BULK, "create index on bulk (t)")
+    pair.sql(LARGE_DATABASE, BULK, "create index on bulk (t)")
     yield pair
-    for name in (UNUSUAL_DATABASE, LATIN1_DATABASE, BULKY):
+    for name in (UNUSUAL_DATABASE, LATIN1_DATABASE, LARGE_DATABASE):
         pair.sql("postgres", f"drop database if exists {quote_identifier(name)}")
     pair.sql("postgres", "drop role if exists reader")
 
 
 @pytest.fixture
-def restoring(site: Site, main_db: PostgresPair) -> StepRunner:
+def step_runner(site: Site, main_db: PostgresPair) -> StepRunner:
     """Back up the cluster and return a runner for its restore."""
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     vault = "passphrase: {file: passphrase}, lock_wait: 2"
@@ -145,8 +145,8 @@ def secret_data(lab: Lab) -> dict[str, Any]:
     return {secret["metadata"]["name"]: secret["data"] for secret in candidates if secret["metadata"]["name"] in names}
 
 
-def test_cluster_is_restored_although_every_step_is_killed(restoring: StepRunner, lab_user: LabUser) -> None:
-    pair, lab = restoring.pair, restoring.pair.lab
+def test_cluster_is_restored_although_every_step_is_killed(step_runner: StepRunner, lab_user: LabUser) -> None:
+    pair, lab = step_runner.pair, step_runner.pair.lab
     original_secrets, volumes = (
         secret_data(lab),
         {claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE)},
@@ -156,22 +156,22 @@ def test_cluster_is_restored_although_every_step_is_killed(restoring: StepRunner
     def saved_spec() -> object:
         return get_object(lab, "configmap", f"drkit-recreated-{NAME}", NAMESPACE)
 
-    warnings = restoring.kill_and_rerun(saved_spec, "prepare")
+    warnings = step_runner.kill_and_rerun(saved_spec, "prepare")
     assert warnings == ["one-time bootstrap steps are not run again (postInitSQL)"]
-    restoring.kill_and_rerun(lambda: get_object(lab, CLUSTERS, NAME, NAMESPACE), "make")
+    step_runner.kill_and_rerun(lambda: get_object(lab, CLUSTERS, NAME, NAMESPACE), "create_cluster")
     assert saved_spec() is None
     assert volumes.isdisjoint(claim["metadata"]["uid"] for claim in list_objects(lab, "pvc", NAMESPACE))
-    restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "roles")
-    for name in ("docfast", BULKY):
-        restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "create", name)
-        restoring.kill_and_rerun(lambda: restoring.is_running("pg_restore"), "load", name)
+    step_runner.kill_and_rerun(lambda: step_runner.is_running("psql"), "roles")
+    for name in ("docfast", LARGE_DATABASE):
+        step_runner.kill_and_rerun(lambda: step_runner.is_running("psql"), "create", name)
+        step_runner.kill_and_rerun(lambda: step_runner.is_running("pg_restore"), "load", name)
         for step in ("analyze", "verify", "rename-database"):
-            restoring.kill_and_rerun(lambda: restoring.is_running("psql"), step, name)
-        assert restoring.kill_and_rerun(lambda: restoring.is_running("psql"), "settings", name) == []
+            step_runner.kill_and_rerun(lambda: step_runner.is_running("psql"), step, name)
+        assert step_runner.kill_and_rerun(lambda: step_runner.is_running("psql"), "settings", name) == []
     for name in ("docfast_staging", UNUSUAL_DATABASE, LATIN1_DATABASE):
-        assert restoring.run("whole", name) == []
-    assert not restoring.is_running("pg_restore")
-    assert restoring.run("owners") == []
+        assert step_runner.run("restore_database", name) == []
+    assert not step_runner.is_running("pg_restore")
+    assert step_runner.run("owners") == []
 
     assert secret_data(lab) == original_secrets
     password = base64.b64decode(original_secrets[f"{NAME}-app"]["password"]).decode()
@@ -191,27 +191,27 @@ def is_workload_healthy(lab: Lab, lab_user: LabUser) -> bool:
     return status is not None and status["healthy"] is True
 
 
-def test_load_restarts_on_the_new_primary_after_a_failover(restoring: StepRunner) -> None:
-    pair = restoring.pair
-    pair.sql("postgres", f"drop database {BULKY}")
-    restoring.run("create", BULKY)
+def test_load_restarts_on_the_new_primary_after_a_failover(step_runner: StepRunner) -> None:
+    pair = step_runner.pair
+    pair.sql("postgres", f"drop database {LARGE_DATABASE}")
+    step_runner.run("create", LARGE_DATABASE)
     before = pair.primary
-    child = restoring.start("load", BULKY)
-    until(restoring.is_loading_rows, _STEP_SECONDS, 0.05)
+    child = step_runner.start("load", LARGE_DATABASE)
+    until(step_runner.is_loading_rows, _STEP_SECONDS, 0.05)
     kubectl(pair.lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
     step_result(child, "load")
     for step in ("analyze", "verify", "rename-database", "settings"):
-        restoring.run(step, BULKY)
-    assert pair.sql(BULKY, "select count(*) from bulk") == "500000"
+        step_runner.run(step, LARGE_DATABASE)
+    assert pair.sql(LARGE_DATABASE, "select count(*) from bulk") == "500000"
     pair.wait_until_in_sync()
 
 
-def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(restoring: StepRunner) -> None:
-    pair = restoring.pair
-    pair.sql("postgres", f"drop database {BULKY}")
-    restoring.run("create", BULKY)
-    child = restoring.start("load", BULKY)
-    until(restoring.is_loading_rows, _STEP_SECONDS, 0.05)
+def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(step_runner: StepRunner) -> None:
+    pair = step_runner.pair
+    pair.sql("postgres", f"drop database {LARGE_DATABASE}")
+    step_runner.run("create", LARGE_DATABASE)
+    child = step_runner.start("load", LARGE_DATABASE)
+    until(step_runner.is_loading_rows, _STEP_SECONDS, 0.05)
     lines = pair.processes(pair.primary)
     started = descendants(child.pid)
     child.kill()
@@ -221,6 +221,6 @@ def test_killed_load_leaves_nothing_in_the_pod_and_leaks_no_secret(restoring: St
     assert "drkit" not in kubectl(pair.lab, *command).out
     assert started
     assert not [line for line in lines if PASSPHRASE in line]
-    restoring.run("again", "load", BULKY)
+    step_runner.run("resumed", "load", LARGE_DATABASE)
     for step in ("analyze", "verify", "rename-database", "settings"):
-        restoring.run(step, BULKY)
+        step_runner.run(step, LARGE_DATABASE)

@@ -20,7 +20,7 @@ databases:
 
 
 @pytest.mark.parametrize(
-    ("text", "line", "column", "says"),
+    ("text", "line", "column", "message"),
     [
         (VALID_CONFIG + "surprise: 1\n", 6, 1, "unknown key"),
         (VALID_CONFIG.replace("passphrase:", "pasphrase:"), 3, 27, "unknown key"),
@@ -34,7 +34,7 @@ databases:
     ],
 )
 def test_invalid_key_is_reported_with_line_column_and_reason(
-    site: Site, text: str, line: int, column: int, says: str
+    site: Site, text: str, line: int, column: int, message: str
 ) -> None:
     site.config.write_text(text)
     site.environment |= {"DRKIT_PASSPHRASE": "long enough", "SHOP_DSN": "postgresql://localhost/shop"}
@@ -42,7 +42,7 @@ def test_invalid_key_is_reported_with_line_column_and_reason(
     position = re.search(r"drkit\.yaml:(\d+):(\d+)", result.err)
     assert position is not None, result.err
     assert (int(position[1]), int(position[2])) == (line, column), result.err
-    assert says in result.err
+    assert message in result.err
 
 
 def test_missing_secret_is_named(site: Site) -> None:

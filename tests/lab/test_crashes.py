@@ -12,7 +12,7 @@ import pytest
 from drkit.restore.databases.staging_database import staging_name
 from tests.lab.processes import command_line, descendants, environment, find_descendant, is_alive
 from tests.lab.site import PASSPHRASE, Site, finish
-from tests.lab.test_vault_failures import BULKY
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def _kill(child: subprocess.Popen[str], number: signal.Signals = signal.SIGKILL)
     return started
 
 
-MOMENTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
+KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
     "while connecting": lambda _, child: find_descendant(child.pid, "borg") is not None,
     "when pg_dump starts": lambda _, child: find_descendant(child.pid, "pg_dump") is not None,
     "with data in the vault": lambda site, _: _vault_size(site) > 4_000_000,
@@ -44,25 +44,25 @@ MOMENTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
 def _stderr_so_far(child: subprocess.Popen[str]) -> str:
     """Return everything that the command has written to stderr, without blocking."""
     assert child.stderr is not None
-    output = getattr(child, "said", "")
+    output = getattr(child, "stderr_so_far", "")
     os.set_blocking(child.stderr.fileno(), False)
     with suppress(BlockingIOError):
         output += os.read(child.stderr.fileno(), 65536).decode()
-    child.said = output  # type: ignore[attr-defined]
+    child.stderr_so_far = output  # type: ignore[attr-defined]
     return output
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("moment", KILL_POINTS)
 def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
-    site: Site, database: Callable[..., str], small: str, moment: str
+    site: Site, database: Callable[..., str], small_database: str, moment: str
 ) -> None:
-    site.write({"first": small, "bulky": database(BULKY)})
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)})
     site.run("backup")
     before = [point["id"] for point in site.points()]
     with site.connect("postgres"):
         child = site.start("backup")
-        until(lambda: MOMENTS[moment](site, child) or child.poll() is not None)
-        assert child.poll() is None, "it was over before it could be killed"
+        until(lambda: KILL_POINTS[moment](site, child) or child.poll() is not None)
+        assert child.poll() is None, "the process exited before it could be killed"
         started = _kill(child)
     until(lambda: not any(is_alive(pid) for pid in started))
     assert [point["id"] for point in site.points()] == before
@@ -72,14 +72,14 @@ def test_killed_backup_adds_no_point_and_the_next_run_cleans_up(
     assert len(points) == len(before) + 1
     assert all(point["complete"] for point in points)
     archived_ids = {name.split(".")[1] for name in site.archives()}
-    assert archived_ids == {point["id"] for point in points}, "archives of the run that was killed are still there"
+    assert archived_ids == {point["id"] for point in points}, "the killed run left archives behind"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_backup_exits_130_and_removes_its_archives(
-    site: Site, database: Callable[..., str], small: str, number: signal.Signals
+    site: Site, database: Callable[..., str], small_database: str, number: signal.Signals
 ) -> None:
-    site.write({"first": small, "bulky": database(BULKY)})
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)})
     site.run("backup")
     before = site.archives()
     child = site.start("backup")
@@ -91,12 +91,12 @@ def test_interrupted_backup_exits_130_and_removes_its_archives(
     site.run("backup")
 
 
-@pytest.mark.parametrize("option", [["--resume"], []], ids=["resumed", "anew"])
+@pytest.mark.parametrize("option", [["--resume"], []], ids=["resumed", "restarted"])
 def test_killed_restore_publishes_nothing_and_the_next_run_completes(
-    site: Site, database: Callable[..., str], absent: Callable[..., str], option: list[str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str], option: list[str]
 ) -> None:
-    second = absent()
-    site.write({"b": database(BULKY)}, targets={"b": second})
+    second = absent_database()
+    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": second})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, staging_name(second)) or child.poll() is not None)
@@ -105,7 +105,7 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
     assert not _exists(site, second)
     assert _exists(site, staging_name(second))
     report = site.run("restore", "--to", "spare", *option, "--json").json()
-    assert report["proofs_equal"] is True
+    assert report["verified"] is True
     assert [attempt["status"] for attempt in report["attempts"]] == [*(["killed"] if option else []), "finished"]
     site.run("restore", "--to", "spare", "--resume", expect=16)
     assert not _exists(site, staging_name(second))
@@ -115,7 +115,7 @@ def test_killed_restore_publishes_nothing_and_the_next_run_completes(
 
 def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: Callable[..., str]) -> None:
     target = database()
-    site.write({"b": database(BULKY)}, targets={"b": target})
+    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, target) or child.poll() is not None)
@@ -124,16 +124,16 @@ def test_killed_restore_leaves_an_existing_database_empty(site: Site, database: 
     until(lambda: not _has_sessions(site, target))
     with site.connect(target) as connection:
         assert connection.execute("select to_regclass('public.bulky')").fetchone() == (None,)
-    assert site.run("restore", "--to", "spare", "--resume", "--json").json()["proofs_equal"] is True
+    assert site.run("restore", "--to", "spare", "--resume", "--json").json()["verified"] is True
     with site.connect(target) as connection:
         assert connection.execute("select count(*) from bulky").fetchone() == (3000,)
 
 
 def test_database_created_during_the_restore_is_not_overwritten(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"b": database(BULKY)}, targets={"b": target})
+    target = absent_database()
+    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
@@ -168,10 +168,10 @@ def _has_sessions(site: Site, database: str) -> bool:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_restore_drops_the_staging_database_and_can_resume(
-    site: Site, database: Callable[..., str], absent: Callable[..., str], number: signal.Signals
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str], number: signal.Signals
 ) -> None:
-    target = absent()
-    site.write({"b": database(BULKY)}, targets={"b": target})
+    target = absent_database()
+    site.write({"b": database(LARGE_TABLE_SQL)}, targets={"b": target})
     site.run("backup")
     child = site.start("restore", "--to", "spare")
     until(lambda: _is_loading(site, staging_name(target)) or child.poll() is not None)
@@ -183,28 +183,28 @@ def test_interrupted_restore_drops_the_staging_database_and_can_resume(
 
 
 def test_resume_detects_a_load_that_was_committed_but_not_journaled(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"a": small}, targets={"a": target})
+    target = absent_database()
+    site.write({"a": small_database}, targets={"a": target})
     site.run("backup")
     site.run("restore", "--to", "spare")
     journal = next((site.path / "state/drkit/restores/spare").iterdir())
     lines = journal.read_text().splitlines(keepends=True)
-    cut = next(number for number, line in enumerate(lines) if '"load' in line and '"done"' in line)
-    journal.write_text("".join(lines[:cut]) + lines[cut][:10])
-    assert site.run("restore", "--to", "spare", "--resume", "--json").json()["proofs_equal"] is True
+    load_done_line = next(number for number, line in enumerate(lines) if '"load' in line and '"done"' in line)
+    journal.write_text("".join(lines[:load_done_line]) + lines[load_done_line][:10])
+    assert site.run("restore", "--to", "spare", "--resume", "--json").json()["verified"] is True
 
 
 def test_secrets_appear_in_no_argument_environment_or_output(site: Site, database: Callable[..., str]) -> None:
-    site.write({"bulky": database(BULKY)})
+    site.write({"bulky": database(LARGE_TABLE_SQL)})
     secrets = [PASSPHRASE, site.postgres.password]
     child = site.start("backup", "--json")
     programs: set[str] = set()
     while child.poll() is None:
         for pid in [child.pid, *descendants(child.pid)]:
             line = command_line(pid)
-            programs.update(word.rpartition("/")[2] for word in line[:6])
+            programs.update(argument.rpartition("/")[2] for argument in line[:6])
             for secret in secrets:
                 assert secret not in " ".join(line)
                 assert secret not in environment(pid)

@@ -22,7 +22,7 @@ from tests.lab.cronjobs import (
     kustomize_tree,
     list_points,
     psql,
-    render_tree,
+    render_lab_tree,
     run_drkit,
     run_job,
     run_job_manually,
@@ -44,7 +44,7 @@ DRILLS = f"system:serviceaccount:{NAMESPACE}:drkit-drills"
 
 
 def test_api_server_accepts_the_rendered_tree_with_strict_validation(workload: Lab, tmp_path: Path) -> None:
-    manifest = kustomize_tree(workload, render_tree(workload, tmp_path, drills={}), tmp_path)
+    manifest = kustomize_tree(workload, render_lab_tree(workload, tmp_path, drills={}), tmp_path)
     namespace = next(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] == "Namespace")
     with applied(workload, yaml.safe_dump(namespace)):
         dry_run = ["apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", "-"]
@@ -54,10 +54,10 @@ def test_api_server_accepts_the_rendered_tree_with_strict_validation(workload: L
 
 
 @pytest.fixture(scope="module")
-def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def lab_with_rbac(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Apply the service accounts and their RBAC objects, without the jobs."""
     directory = tmp_path_factory.mktemp("rights")
-    manifest = kustomize_tree(workload, render_tree(workload, directory, drills={}), directory)
+    manifest = kustomize_tree(workload, render_lab_tree(workload, directory, drills={}), directory)
     kinds = {"Namespace", "ServiceAccount", "Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"}
     rbac = yaml.safe_dump_all(obj for obj in yaml.safe_load_all(manifest) if obj["kind"] in kinds)
     with applied(workload, rbac):
@@ -65,7 +65,7 @@ def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @pytest.mark.parametrize(
-    ("who", "may", "verb", "resource", "namespace"),
+    ("account", "allowed", "verb", "resource", "namespace"),
     [
         (DATABASES, True, "get", "clusters.postgresql.cnpg.io", "postgres"),
         (DATABASES, True, "list", "pods", "postgres"),
@@ -95,17 +95,17 @@ def rights(workload: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     ],
 )
 def test_service_account_has_only_the_permissions_its_job_needs(
-    rights: Lab, who: str, may: bool, verb: str, resource: str, namespace: str
+    lab_with_rbac: Lab, account: str, allowed: bool, verb: str, resource: str, namespace: str
 ) -> None:
     namespace_args = ["-n", namespace] if namespace else []
     name, _, subresource = resource.partition("/")
     subresource_args = [f"--subresource={subresource}"] if subresource else []
-    result = kubectl(rights, "auth", "can-i", verb, name, *subresource_args, *namespace_args, f"--as={who}")
-    assert result.out.split()[0] == ("yes" if may else "no"), result.err
+    result = kubectl(lab_with_rbac, "auth", "can-i", verb, name, *subresource_args, *namespace_args, f"--as={account}")
+    assert result.out.split()[0] == ("yes" if allowed else "no"), result.err
 
 
 @pytest.fixture
-def talker(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
+def can_connect(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
     """Yield a function that tests a TCP port from a pod with the database job's labels."""
     database = kubectl(workload, "get", "pods", "-n", "postgres", "-l", "cnpg.io/cluster=main-db", "-o", "json")
     instance = json.loads(database.out)["items"][0]["spec"]
@@ -126,21 +126,25 @@ def talker(workload: Lab) -> Iterator[Callable[[str, int], bool]]:
 
 
 def test_network_policy_allows_only_the_storage_box_api_and_dns(
-    workload: Lab, tmp_path: Path, talker: Callable[[str, int], bool]
+    workload: Lab, tmp_path: Path, can_connect: Callable[[str, int], bool]
 ) -> None:
     box = urlsplit(next(iter(yaml.safe_load(Path(workload["config"]).read_text())["vaults"].values()))["url"])
-    needed = [(str(box.hostname), box.port or 23), ("kubernetes.default", 443), ("kube-dns.kube-system", 53)]
+    required_endpoints = [
+        (str(box.hostname), box.port or 23),
+        ("kubernetes.default", 443),
+        ("kube-dns.kube-system", 53),
+    ]
     blocked = [("main-db-rw.postgres", 5432)]
-    assert [endpoint for endpoint in needed + blocked if not talker(*endpoint)] == []
-    manifest = yaml.safe_load_all(kustomize_tree(workload, render_tree(workload, tmp_path), tmp_path))
+    assert [endpoint for endpoint in required_endpoints + blocked if not can_connect(*endpoint)] == []
+    manifest = yaml.safe_load_all(kustomize_tree(workload, render_lab_tree(workload, tmp_path), tmp_path))
     policies = [
         obj for obj in manifest if (obj["kind"], obj["metadata"]["name"]) == ("NetworkPolicy", "drkit-databases")
     ]
     policies[0]["metadata"]["namespace"] = "postgres"  # where the talker runs
     with applied(workload, yaml.safe_dump_all(policies)):
-        until(lambda: not any(talker(*endpoint) for endpoint in blocked), 30, 1)
-        assert [endpoint for endpoint in needed if not talker(*endpoint)] == []
-    until(lambda: all(talker(*endpoint) for endpoint in blocked), 30, 1)
+        until(lambda: not any(can_connect(*endpoint) for endpoint in blocked), 30, 1)
+        assert [endpoint for endpoint in required_endpoints if not can_connect(*endpoint)] == []
+    until(lambda: all(can_connect(*endpoint) for endpoint in blocked), 30, 1)
 
 
 @pytest.fixture(scope="module")
@@ -163,7 +167,7 @@ def test_job_creates_a_complete_recovery_point(
 ) -> None:
     # The first backup creates the repositories and the signing key, which pods only read.
     before = list_points(workload, "backup", "databases")
-    tree = render_tree(workload, tmp_path)
+    tree = render_lab_tree(workload, tmp_path)
     manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         run_job(workload, job, namespace, 600)
@@ -178,7 +182,7 @@ def test_job_creates_a_complete_recovery_point(
 def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Path) -> None:
     run_drkit(workload, "backup", "databases")  # creates the signing key
     drills = {"allow": [SUITE], "address": workload["load_balancer"]["address"]}
-    tree = render_tree(workload, tmp_path, storage="256Mi", drills=drills)
+    tree = render_lab_tree(workload, tmp_path, storage="256Mi", drills=drills)
     manifest = _with_scenario(suspend_cronjobs(kustomize_tree(workload, tree, tmp_path)))
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         for job in ("drkit-everything", "drkit-prune", "drkit-verify", "drkit-verify-deep"):
@@ -217,7 +221,7 @@ def _with_scenario(manifest: str) -> str:
 
 
 @pytest.fixture
-def hundred(workload: Lab) -> Iterator[list[str]]:
+def hundred_databases(workload: Lab) -> Iterator[list[str]]:
     """Create a hundred small databases in the workload's cluster."""
     names = [f"many{number:03}" for number in range(100)]
     try:
@@ -231,20 +235,20 @@ def hundred(workload: Lab) -> Iterator[list[str]]:
 @pytest.mark.usefixtures("image")
 @pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
 def test_hundred_databases_sharded_over_four_pods_form_one_point(
-    workload: Lab, tmp_path: Path, hundred: list[str]
+    workload: Lab, tmp_path: Path, hundred_databases: list[str]
 ) -> None:
     """Each pod writes to its own repository, and a fifth pod seals the point."""
     run_drkit(workload, "backup", "manifests")  # creates the signing key
-    tree = render_tree(workload, tmp_path, database_names=hundred, shares=4)
+    tree = render_lab_tree(workload, tmp_path, database_names=hundred_databases, shares=4)
     manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
     config = str(tmp_path / "drkit.yaml")
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         run_job(workload, "drkit-databases", NAMESPACE, 1500)
     listing = json.loads(run_drkit(workload, "points", "list", "--json", config=config))["points"]
     shared = [entry for entry in listing if len({source["vault"] for source in entry["sources"]}) > 1]
-    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred[0]}" in _source_names(entry)]
+    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred_databases[0]}" in _source_names(entry)]
     assert point["complete"]
-    assert {f"database/postgres/main-db/{name}" for name in hundred} <= _source_names(point)
+    assert {f"database/postgres/main-db/{name}" for name in hundred_databases} <= _source_names(point)
     assert len({source["vault"] for source in point["sources"]}) == 4
     run_drkit(workload, "verify", point["id"], config=config)
 

@@ -18,15 +18,15 @@ TARGETS = (
 
 
 def test_databases_are_restored_without_a_server(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     """Neither a provider nor a server without an address makes the restore look for a cluster."""
     sources = {"billing": database("create table invoice as select 7 as id")}
     site.write(sources)
     site.run("backup")
     for keys, options in TARGETS:
-        restored = absent()
-        site.write(sources, targets={"billing": restored}, more=f"    {keys}")
+        restored = absent_database()
+        site.write(sources, targets={"billing": restored}, extra_yaml=f"    {keys}")
         site.run("restore", "--to", "spare", *options)
         with site.connect(restored) as connection:
             assert connection.execute("select id from invoice").fetchall() == [(7,)]

@@ -36,12 +36,12 @@ _SLICE = {
 
 
 @pytest.fixture(scope="module")
-def real() -> Iterator[Plane]:
+def cluster() -> Iterator[Plane]:
     with plane() as cluster:
         yield cluster
 
 
-def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> None:
+def test_watcher_records_changes_across_an_api_server_restart(cluster: Plane) -> None:
     slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
     with TemporaryDirectory() as directory:
         path = Path(directory) / "record.jsonl"
@@ -51,16 +51,16 @@ def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> No
                 event for event in record.read_record(path) if isinstance(event, ClusterEvent) and event.type == what
             ]
 
-        apis = [connect(real.running.access, FAIL_FAST_LIMITS)]
+        apis = [connect(cluster.running.access, FAIL_FAST_LIMITS)]
         with Recorder(path, time.monotonic()) as recorder, ClusterWatcher(recorder, apis) as watcher:
             assert watcher.wait_for_sync(60) == ()
-            real.api.create(slices, _SLICE)
+            cluster.api.create(slices, _SLICE)
             until(lambda: events(record.ENDPOINT_ADDED))
-            real.running.stop_api()
+            cluster.running.stop_api()
             until(lambda: events(record.API_LOST))
-            real.running.start_api()
+            cluster.running.start_api()
             until(lambda: events(record.API_RESTORED))
-            real.api.delete(f"{slices}/web-1")
+            cluster.api.delete(f"{slices}/web-1")
             until(lambda: events(record.ENDPOINT_REMOVED))
         (added,) = events(record.ENDPOINT_ADDED)
         assert (added.subject, added.details) == ("default/web", {"address": "10.42.1.5"})
@@ -70,18 +70,18 @@ def test_watcher_records_changes_across_an_api_server_restart(real: Plane) -> No
         assert not events(record.WATCH_ERROR)
 
 
-def test_lease_is_renewed_exclusive_and_taken_over_after_expiry(real: Plane) -> None:
-    api = connect(real.running.access, FAIL_FAST_LIMITS)
-    with acquire_lease(api, "drill one", timing=QUICK) as holding:
+def test_lease_is_renewed_exclusive_and_taken_over_after_expiry(cluster: Plane) -> None:
+    api = connect(cluster.running.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill one", timing=QUICK) as acquired:
         first = read_holder(api)
         assert first is not None
         until(lambda: read_holder(api) != first)
         with pytest.raises(ClusterBusy, match="drill one"), acquire_lease(api, "drill two", timing=QUICK):
             raise AssertionError
-        assert not holding.lost
+        assert not acquired.lost
     assert read_holder(api) is None
     dead = {"spec": {"holderIdentity": "dead", "renewTime": "2099-01-01T00:00:00.000000Z"}}
     api.patch(f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases/{lease.NAME}", dead)
-    began = time.monotonic()
+    started = time.monotonic()
     with acquire_lease(api, "drill three", timing=QUICK):
-        assert time.monotonic() - began >= QUICK.duration
+        assert time.monotonic() - started >= QUICK.duration

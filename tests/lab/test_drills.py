@@ -35,7 +35,7 @@ exit 0
 
 
 @pytest.fixture
-def driller(workload: Lab, lab_user: LabUser) -> Iterator[DrillRunner]:
+def runner(workload: Lab, lab_user: LabUser) -> Iterator[DrillRunner]:
     """Yield a drill runner, and wait for a healthy cluster before and after the test."""
     runner = DrillRunner(workload, lab_user)
     runner.wait_until_healthy()
@@ -48,11 +48,11 @@ def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) 
     return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
 
 
-def test_killed_primary_is_replaced_without_losing_writes(driller: DrillRunner) -> None:
-    before = cluster_status(driller.lab, "main-db", "postgres")["currentPrimary"]
-    status, verdict = driller.run("primary-pod-killed")
+def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -> None:
+    before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    status, verdict = runner.run("primary-pod-killed")
     assert status in {PASSED, EXCEEDED}, verdict["reasons"]
-    promoted = [event["who"] for event in verdict["happened"] if event["what"] == "promoted"]
+    promoted = [event["subject"] for event in verdict["recoveries"] if event["kind"] == "promoted"]
     assert promoted
     assert before not in promoted[0]
     (ledger,) = verdict["ledgers"]
@@ -67,22 +67,22 @@ def test_killed_primary_is_replaced_without_losing_writes(driller: DrillRunner) 
     for path in verdict["files"].values():
         assert Path(path).stat().st_size
     # The verdict is reproducible from the record.
-    again = driller.run_command("report", verdict["files"]["record"]).json()
-    assert {key: again[key] for key in ("outcome", "reasons", "series")} == {
+    report = runner.run_command("report", verdict["files"]["record"]).json()
+    assert {key: report[key] for key in ("outcome", "reasons", "series")} == {
         key: verdict[key] for key in ("outcome", "reasons", "series")
     }
 
 
 @pytest.fixture
-def slow_to_start(driller: DrillRunner) -> Iterator[None]:
+def slow_to_start(runner: DrillRunner) -> Iterator[None]:
     """Delay the readiness of the single-replica application by three seconds."""
 
     def delay(seconds: int) -> None:
         probe = {"name": "app", "readinessProbe": {"initialDelaySeconds": seconds}}
         patch = {"spec": {"template": {"spec": {"containers": [probe]}}}}
         deployment = ("-n", "docfast-staging", "deployment/docfast-staging")
-        assert kubectl(driller.lab, "patch", *deployment, "-p", json.dumps(patch)).status == 0
-        assert kubectl(driller.lab, "rollout", "status", *deployment, "--timeout=100s").status == 0
+        assert kubectl(runner.lab, "patch", *deployment, "-p", json.dumps(patch)).status == 0
+        assert kubectl(runner.lab, "rollout", "status", *deployment, "--timeout=100s").status == 0
 
     delay(3)
     yield
@@ -90,9 +90,9 @@ def slow_to_start(driller: DrillRunner) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("slow_to_start")
-def test_application_with_a_single_replica_exceeds_its_window(driller: DrillRunner) -> None:
-    zone = driller.lab["dns"]["zone"]
-    driller.write_scenario(
+def test_application_with_a_single_replica_exceeds_its_window(runner: DrillRunner) -> None:
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
         "single-replica",
         f"""
 title: The only pod of an application is deleted
@@ -107,31 +107,31 @@ faults:
     lasts: 20s
 """,
     )
-    status, verdict = driller.run("single-replica")
+    status, verdict = runner.run("single-replica")
     assert status == EXCEEDED, verdict["reasons"]
     assert probe_series(verdict, "alone")["beyond"] > 0
     assert probe_series(verdict, "replicated")["beyond"] <= 0
 
 
 @pytest.fixture
-def asynchronous(driller: DrillRunner) -> Iterator[None]:
+def asynchronous(runner: DrillRunner) -> Iterator[None]:
     """Switch the sample workload to asynchronous replication during the test."""
-    assert set_synchronous_mode(driller, "false").status == 0
+    assert set_synchronous_mode(runner, "false").status == 0
     yield
-    driller.wait_until_healthy()
-    assert set_synchronous_mode(driller, "true").status == 0
+    runner.wait_until_healthy()
+    assert set_synchronous_mode(runner, "true").status == 0
 
 
-def set_synchronous_mode(driller: DrillRunner, synchronously: str) -> CommandResult:
-    primary = cluster_status(driller.lab, "main-db", "postgres")["currentPrimary"]
+def set_synchronous_mode(runner: DrillRunner, synchronously: str) -> CommandResult:
+    primary = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
     arguments = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
     patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *arguments]
-    return kubectl(driller.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)
+    return kubectl(runner.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)
 
 
 @pytest.mark.usefixtures("asynchronous")
-def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(driller: DrillRunner) -> None:
-    driller.write_scenario(
+def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(runner: DrillRunner) -> None:
+    runner.write_scenario(
         "split",
         """
 title: The primary's node is cut off from its peers, with clients beside it
@@ -144,15 +144,15 @@ hold: [no acknowledged write lost]
 settle: 5m
 """,
     )
-    status, verdict = driller.run("split")
+    status, verdict = runner.run("split")
     assert status == WRITES_LOST, verdict["reasons"]
     (ledger,) = verdict["ledgers"]
     assert ledger["lost"]
     assert str(len(ledger["lost"])) in verdict["reasons"][0]
 
 
-def test_stalled_prober_makes_the_drill_invalid(driller: DrillRunner) -> None:
-    child = driller.start_until_fault("primary-pod-killed")
+def test_stalled_prober_makes_the_drill_invalid(runner: DrillRunner) -> None:
+    child = runner.start_until_fault("primary-pod-killed")
     prober = find_process(child.pid, "drkit.drill.probes")
     os.kill(prober, signal.SIGSTOP)
     try:
@@ -166,19 +166,19 @@ def test_stalled_prober_makes_the_drill_invalid(driller: DrillRunner) -> None:
     assert "late" in " ".join(result.json()["verdicts"][0]["reasons"])
 
 
-def find_process(parent: int, word: str) -> int:
+def find_process(parent: int, argument: str) -> int:
     """Return the descendant of ``parent`` whose command line contains ``word``."""
     output = subprocess.run(["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
     rows = [line.split(None, 2) for line in output.splitlines()]
     family = {parent}
     for _ in range(4):
         family |= {int(pid) for pid, ppid, _ in rows if int(ppid) in family}
-    return next(int(pid) for pid, _, args in rows if int(pid) in family and word in args and "setpriv" not in args)
+    return next(int(pid) for pid, _, args in rows if int(pid) in family and argument in args and "setpriv" not in args)
 
 
-def test_fault_without_effect_makes_the_drill_invalid(driller: DrillRunner) -> None:
-    zone = driller.lab["dns"]["zone"]
-    driller.write_scenario(
+def test_fault_without_effect_makes_the_drill_invalid(runner: DrillRunner) -> None:
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
         "idle",
         f"""
 title: Nothing happens
@@ -192,20 +192,20 @@ faults:
     fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
     nft = "/usr/sbin/nft"
     install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
-    assert ssh(driller.lab, "agent-1", install).status == 0
+    assert ssh(runner.lab, "agent-1", install).status == 0
     try:
-        status, verdict = driller.run("idle")
+        status, verdict = runner.run("idle")
     finally:
-        assert ssh(driller.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
+        assert ssh(runner.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
     assert status == INVALID
     assert "confirmed" in " ".join(verdict["reasons"])
 
 
 @pytest.mark.parametrize("fault", ["power-off", "isolate"])
-def test_fault_is_reverted_after_drkit_is_killed(driller: DrillRunner, fault: str) -> None:
+def test_fault_is_reverted_after_drkit_is_killed(runner: DrillRunner, fault: str) -> None:
     """A timer on the node, or the watchdog, reverts the fault."""
-    zone = driller.lab["dns"]["zone"]
-    driller.write_scenario(
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
         "killed",
         f"""
 title: Nobody is left to undo it
@@ -216,20 +216,20 @@ faults:
   - {{fault: {fault}, on: {{node: worker, name: agent-2}}, lasts: 5s}}
 """,
     )
-    child = driller.start_until_fault("killed")
+    child = runner.start_until_fault("killed")
     child.kill()
     finish(child)
-    driller.wait_until_healthy()
-    undone = driller.run_command("undo")
+    runner.wait_until_healthy()
+    undone = runner.run_command("undo")
     assert undone.status == 0, undone.err
     assert undone.json()["failed"] == []
 
 
-def test_suite_outcome_is_the_worst_of_its_drills(driller: DrillRunner) -> None:
+def test_suite_outcome_is_the_worst_of_its_drills(runner: DrillRunner) -> None:
     """A scenario that cannot run on this cluster makes the suite invalid."""
-    zone = driller.lab["dns"]["zone"]
+    zone = runner.lab["dns"]["zone"]
     for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
-        driller.write_scenario(
+        runner.write_scenario(
             name,
             f"""
 title: One of a suite
@@ -242,27 +242,27 @@ faults:
   - {{fault: isolate, on: {{node: {node}}}, lasts: 15s}}
 """,
         )
-    result = driller.run_command("run", "--suite", "evening")
+    result = runner.run_command("run", "--suite", "evening")
     total = result.json()
     outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
     assert outcomes == {"one": "kept", "two": "exceeded"}, result.err
     assert (total["outcome"], result.status) == ("invalid", INVALID)
-    assert [entry["scenario"] for entry in total["unrun"]] == ["three"]
+    assert [entry["scenario"] for entry in total["not_run"]] == ["three"]
 
 
-def test_concurrent_drill_is_refused_and_names_the_lease_holder(driller: DrillRunner) -> None:
-    first = driller.start("run", "coredns-gone")
+def test_concurrent_drill_is_refused_and_names_the_lease_holder(runner: DrillRunner) -> None:
+    first = runner.start("run", "coredns-gone")
     # The Lease may still name a drill that another test killed.
-    until(lambda: f"-{first.pid}-" in lease_holder(driller) or first.poll() is not None, 120.0, every=0.2)
-    second = driller.run_command("run", "coredns-gone")
+    until(lambda: f"-{first.pid}-" in lease_holder(runner) or first.poll() is not None, 120.0, every=0.2)
+    second = runner.run_command("run", "coredns-gone")
     first.send_signal(signal.SIGINT)
-    ended = finish(first, COLD_START_SECONDS)
+    result = finish(first, COLD_START_SECONDS)
     assert second.status == 16, second.err
     assert "drill run" in second.json()["error"]["message"]
-    assert ended.status == 130, ended.err
+    assert result.status == 130, result.err
 
 
-def lease_holder(driller: DrillRunner) -> str:
+def lease_holder(runner: DrillRunner) -> str:
     path = "jsonpath={.spec.holderIdentity}"
-    result: CommandResult = kubectl(driller.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
+    result: CommandResult = kubectl(runner.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
     return result.out.strip() if result.status == 0 else ""

@@ -21,7 +21,7 @@ from drkit.backup.verify.deep_verification import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.lab import postgres as servers
+from drkit.lab.postgres import server
 from drkit.postgres import programs
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.scratch.start import start_scratch_server
@@ -56,23 +56,23 @@ both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 def _server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
     directory = Path(tempfile.mkdtemp(dir=parent))
     directory.chmod(0o755)
-    with servers.server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
-        server = CaseServer(postgres, directory)
-        server.sql("create role shop login password 'shop-password'", "postgres")
-        yield server
+    with server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+        case_server = CaseServer(postgres, directory)
+        case_server.sql("create role shop login password 'shop-password'", "postgres")
+        yield case_server
     shutil.rmtree(directory)
 
 
 @pytest.fixture(scope="module")
-def old(lab_directory: Path) -> Iterator[CaseServer]:
-    with _server(lab_directory, allow_in_place_tablespaces="on", timezone="America/Lima") as server:
-        yield server
+def old_server(lab_directory: Path) -> Iterator[CaseServer]:
+    with _server(lab_directory, allow_in_place_tablespaces="on", timezone="America/Lima") as case_server:
+        yield case_server
 
 
 @pytest.fixture(scope="module")
-def new(lab_directory: Path) -> Iterator[CaseServer]:
-    with _server(lab_directory, timezone="Pacific/Auckland", temp_file_limit="0") as server:
-        yield server
+def new_server(lab_directory: Path) -> Iterator[CaseServer]:
+    with _server(lab_directory, timezone="Pacific/Auckland", temp_file_limit="0") as case_server:
+        yield case_server
 
 
 def _directives(script: str, name: str) -> list[str]:
@@ -91,10 +91,10 @@ def _verify_deep(backup: CaseBackup) -> ContentReport:
         return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)
 
 
-def _create_case(server: CaseServer, case: str) -> str:
-    if any(server.postgres.major > int(major) for major in _directives(CASES[case], "UP-TO-VERSION")):
+def _create_case(case_server: CaseServer, case: str) -> str:
+    if any(case_server.postgres.major > int(major) for major in _directives(CASES[case], "UP-TO-VERSION")):
         pytest.skip("this version refuses such a database")
-    server.create(CASES[case])
+    case_server.create(CASES[case])
     return CASES[case]
 
 
@@ -107,66 +107,70 @@ def _create_case(server: CaseServer, case: str) -> str:
         if exists or case != "many_large_objects"
     ],
 )
-def test_restore(old: CaseServer, new: CaseServer, tmp_path: Path, case: str, route: str, exists: bool) -> None:
-    script = _create_case(old, case)
-    new.clear()
+def test_restore(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
+) -> None:
+    script = _create_case(old_server, case)
+    new_server.clear()
     if exists:
-        new.create(";".join(f"alter database {NAME} set {setting}" for setting in OBSTACLES))
-    result = back_up(old.access(route), tmp_path, content=not exists).restore(new.access(route))
+        new_server.create(";".join(f"alter database {NAME} set {setting}" for setting in OBSTACLES))
+    result = back_up(old_server.access(route), tmp_path, content=not exists).restore(new_server.access(route))
     _assert_reported(result.refused, _directives(script, "REFUSED"))
     _assert_reported(result.warnings, _directives(script, "WARNING"))
-    assert new.databases() == [NAME]
-    for server in (old, new):
-        server.sql(f"alter database {NAME} reset all; alter database {NAME} set timezone = 'UTC'", "postgres")
+    assert new_server.databases() == [NAME]
+    for case_server in (old_server, new_server):
+        case_server.sql(f"alter database {NAME} reset all; alter database {NAME} set timezone = 'UTC'", "postgres")
     for query in _directives(script, "CHECK"):
-        assert new.sql(query) == old.sql(query)
+        assert new_server.sql(query) == old_server.sql(query)
     for statement in (*_directives(script, "REPAIR"), *(item.statement for item in result.refused)):
-        new.sql(statement)
-    assert new.sql(SCHEMA) == old.sql(SCHEMA)
+        new_server.sql(statement)
+    assert new_server.sql(SCHEMA) == old_server.sql(SCHEMA)
 
 
 @pytest.mark.parametrize("case", sorted(CASES.keys() - {"many_large_objects"}))
-def test_deep_verification(old: CaseServer, tmp_path: Path, case: str) -> None:
-    script = _create_case(old, case)
-    report = _verify_deep(back_up(old.access(), tmp_path))
+def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
+    script = _create_case(old_server, case)
+    report = _verify_deep(back_up(old_server.access(), tmp_path))
     assert report.problems == ()
     _assert_reported(list(report.warnings), _directives(script, "REFUSED"))
 
 
 @both_routes
 def test_server_settings_apply_and_tablespaces_fall_back(
-    old: CaseServer, new: CaseServer, tmp_path: Path, route: str
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
 ) -> None:
-    old.sql("create tablespace fast location ''", "postgres")
+    old_server.sql("create tablespace fast location ''", "postgres")
     try:
-        old.create("""create table sale tablespace fast as select timestamptz '2026-03-01 02:00+00' as at;
+        old_server.create("""create table sale tablespace fast as select timestamptz '2026-03-01 02:00+00' as at;
             create index on sale (at) tablespace fast;
             create materialized view days as select at::date::text from sale""")
-        backup = back_up(old.access(route), tmp_path)
+        backup = back_up(old_server.access(route), tmp_path)
     finally:
-        old.clear()
-        old.sql("drop tablespace fast", "postgres")
-    new.clear()
-    result = backup.restore(new.access(route))
+        old_server.clear()
+        old_server.sql("drop tablespace fast", "postgres")
+    new_server.clear()
+    result = backup.restore(new_server.access(route))
     _assert_reported([*result.refused, *result.warnings], ["tablespace fast is not available"])
-    assert new.sql("table days") == [("2026-02-28",)]
+    assert new_server.sql("table days") == [("2026-02-28",)]
 
 
-def test_owner_restores_into_a_prepared_database(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
+def test_owner_restores_into_a_prepared_database(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
+) -> None:
     prepared = "create schema extensions; create extension pgcrypto schema extensions;"
-    secured = "alter table invoice enable row level security, force row level security"
-    old.create(f"{prepared} set role shop; {INVOICES} {secured}", "owner shop")
-    new.create(prepared, "owner shop")
-    result = back_up(old.access(), tmp_path).restore(new.access(user="shop"))
+    enable_row_security = "alter table invoice enable row level security, force row level security"
+    old_server.create(f"{prepared} set role shop; {INVOICES} {enable_row_security}", "owner shop")
+    new_server.create(prepared, "owner shop")
+    result = back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
     assert result.refused == []
     _assert_reported(result.warnings, ["skipped the comment on EXTENSION pgcrypto: must be owner"])
-    assert new.sql("select relforcerowsecurity from pg_class where relname = 'invoice'") == [(True,)]
+    assert new_server.sql("select relforcerowsecurity from pg_class where relname = 'invoice'") == [(True,)]
 
 
-def test_refused_roles_and_owners_are_named(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
-    old.create("create table item as select 1")
-    new.create(options="owner shop")
-    backup, access = back_up(old.access(), tmp_path), new.access(user="shop")
+def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
+    old_server.create("create table item as select 1")
+    new_server.create(options="owner shop")
+    backup, access = back_up(old_server.access(), tmp_path), new_server.access(user="shop")
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
     assert load_and_verify.create_roles(backup.target(access).destination, script, None, refused.append) == []
@@ -175,24 +179,28 @@ def test_refused_roles_and_owners_are_named(old: CaseServer, new: CaseServer, tm
 
 
 @both_routes
-def test_refused_table_does_not_cost_the_others(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
-    old.create(f"""{INVOICES} create domain pg_catalog.only_here as int;
+def test_refused_table_does_not_cost_the_others(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
+) -> None:
+    old_server.create(f"""{INVOICES} create domain pg_catalog.only_here as int;
         create table odd (id serial, value only_here); insert into odd default values""")
-    new.clear()
-    backup = back_up(old.access(route), tmp_path)
-    result = backup.restore(new.access(route))
+    new_server.clear()
+    backup = back_up(old_server.access(route), tmp_path)
+    result = backup.restore(new_server.access(route))
     assert result.missing == ["public.odd"]
     assert {"table public.odd", "rows of public.odd"} <= {item.what for item in result.refused}
-    assert new.sql("select count(*) from invoice") == [(100,)]
+    assert new_server.sql("select count(*) from invoice") == [(100,)]
     with pytest.raises(VerificationFailed, match="only_here"):
         _verify_deep(backup)
 
 
 @pytest.fixture
-def bound_extension(old: CaseServer) -> Iterator[str]:
+def bound_extension(old_server: CaseServer) -> Iterator[str]:
     """Install an extension that, like pg_cron, insists on one database name."""
-    directory = Path(old.sql("select setting from pg_config where name = 'SHAREDIR'", "postgres")[0][0]) / "extension"
-    name = f"drkit_test_{old.postgres.port}"
+    directory = (
+        Path(old_server.sql("select setting from pg_config where name = 'SHAREDIR'", "postgres")[0][0]) / "extension"
+    )
+    name = f"drkit_test_{old_server.postgres.port}"
     control, script = directory / f"{name}.control", directory / f"{name}--1.sql"
     try:
         script.write_text(f"""do $$ begin
@@ -208,13 +216,13 @@ def bound_extension(old: CaseServer) -> Iterator[str]:
 
 @both_routes
 def test_extension_bound_to_the_database_name(
-    old: CaseServer, new: CaseServer, tmp_path: Path, bound_extension: str, route: str
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, bound_extension: str, route: str
 ) -> None:
-    old.create(f"{INVOICES} create extension {bound_extension}; insert into task values (1)")
-    new.clear()
-    backup = back_up(old.access(route), tmp_path)
-    assert backup.restore(new.access(route)).refused == []
-    assert (new.databases(), new.sql("table task")) == ([NAME], [(1,)])
+    old_server.create(f"{INVOICES} create extension {bound_extension}; insert into task values (1)")
+    new_server.clear()
+    backup = back_up(old_server.access(route), tmp_path)
+    assert backup.restore(new_server.access(route)).refused == []
+    assert (new_server.databases(), new_server.sql("table task")) == ([NAME], [(1,)])
     report = _verify_deep(backup)
     assert report.problems == ()
     assert "a scratch server cannot test extension" in report.warnings[0]
@@ -225,90 +233,92 @@ def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch:
     if len(majors) < 2:
         pytest.skip("needs two versions of PostgreSQL")
     monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, majors[-1], extra))
-    with _server(lab_directory, majors[0]) as server:
-        server.create(INVOICES + "create index on invoice (id)")
-        backup = back_up(server.access(), tmp_path)
+    with _server(lab_directory, majors[0]) as case_server:
+        case_server.create(INVOICES + "create index on invoice (id)")
+        backup = back_up(case_server.access(), tmp_path)
         assert f"needs pg_restore {majors[-1]}" in backup.entry.details["warnings"][0]
-        for prepare in (server.clear, server.create):
+        for prepare in (case_server.clear, case_server.create):
             prepare()
-            assert backup.restore(server.access()).refused == []
+            assert backup.restore(case_server.access()).refused == []
         request = TableRequest(table="invoice", new_name="copy")
-        assert restore_table(backup.target(server.access()), backup.origin, request)[1] == 100
+        assert restore_table(backup.target(case_server.access()), backup.origin, request)[1] == 100
     assert _verify_deep(backup).problems == ()
 
 
-def test_unlogged_table_on_a_standby(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
-    old.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
-    old.sql("create database drkit_drill", "postgres")
-    with standby(old.postgres, old.directory / "standby") as dsn:
+def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
+    old_server.create(f"{INVOICES} create unlogged table basket (id serial); insert into basket default values")
+    old_server.sql("create database drkit_drill", "postgres")
+    with standby(old_server.postgres, old_server.directory / "standby") as dsn:
         backup = back_up(NetworkDatabase(dsn.with_database(NAME), None, ()), tmp_path)
     _assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
-    new.clear()
-    assert backup.restore(new.access()).refused == []
-    assert new.sql("table basket") == []
+    new_server.clear()
+    assert backup.restore(new_server.access()).refused == []
+    assert new_server.sql("table basket") == []
     assert _verify_deep(backup).problems == ()
 
 
 @both_routes
 @pytest.mark.parametrize("exists", [False, True])
 def test_unfinished_load_is_replaced_and_strict_leaves_nothing(
-    old: CaseServer, new: CaseServer, tmp_path: Path, route: str, exists: bool
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str, exists: bool
 ) -> None:
     """PostgreSQL does not drop a database that has a subscription."""
     subscription = "create subscription feed connection 'host=/none' publication stock with (connect = false);"
-    old.create(f"{subscription} create schema extra; select lo_create(0); {CASES['foreign_key_violation']}")
-    new.create()
-    empty = new.sql(SCHEMA)
+    old_server.create(f"{subscription} create schema extra; select lo_create(0); {CASES['foreign_key_violation']}")
+    new_server.create()
+    empty = new_server.sql(SCHEMA)
     if not exists:
-        new.clear()
-    backup, access = back_up(old.access(route), tmp_path), new.access(route)
+        new_server.clear()
+    backup, access = back_up(old_server.access(route), tmp_path), new_server.access(route)
     with pytest.raises(RestoreFailed, match="refused foreign key"):
         backup.load(access, strict=True)
-    assert new.sql(SCHEMA) == empty if exists else new.databases() == []
+    assert new_server.sql(SCHEMA) == empty if exists else new_server.databases() == []
     first = backup.load(access)
     assert backup.restore(access, resumed=True).refused == first.refused != []
-    assert new.sql("select count(*) from pg_subscription") == [(1,)]
+    assert new_server.sql("select count(*) from pg_subscription") == [(1,)]
 
 
 def test_client_in_the_staging_database_is_not_called_a_restore(
-    old: CaseServer, new: CaseServer, tmp_path: Path
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
 ) -> None:
-    old.create()
-    new.clear()
-    target = back_up(old.access(), tmp_path).target(new.access())
+    old_server.create()
+    new_server.clear()
+    target = back_up(old_server.access(), tmp_path).target(new_server.access())
     load_and_verify.create_database(target)
-    client = replace(new.postgres.dsn(staging_name(NAME)), application="pgAdmin")
+    client = replace(new_server.postgres.dsn(staging_name(NAME)), application="pgAdmin")
     with client.connect(), pytest.raises(TargetNotEmpty, match="the staging database is in use") as refused:
         load_and_verify.create_database(target)
     assert "pgAdmin" in refused.value.hint
 
 
 @both_routes
-def test_server_failure_is_not_a_refused_object(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
-    old.create(f"""create function crash() returns bool language sql
+def test_server_failure_is_not_a_refused_object(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str
+) -> None:
+    old_server.create(f"""create function crash() returns bool language sql
             as $$ select current_database() = '{NAME}' or pg_terminate_backend(pg_backend_pid()) $$;
         create materialized view crashing as select crash(), pg_sleep(0.01)::text""")
-    new.clear()
+    new_server.clear()
     with pytest.raises(RestoreFailed, match="terminating connection"):
-        back_up(old.access(route), tmp_path).restore(new.access(route))
-    assert new.databases() == []
+        back_up(old_server.access(route), tmp_path).restore(new_server.access(route))
+    assert new_server.databases() == []
 
 
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
-def test_changed_partitions_are_detected(old: CaseServer, tmp_path: Path, change: str) -> None:
-    _create_case(old, "unusual_storage")
-    target = back_up(old.access(), tmp_path).target(old.access())
-    old.sql(change)
+def test_changed_partitions_are_detected(old_server: CaseServer, tmp_path: Path, change: str) -> None:
+    _create_case(old_server, "unusual_storage")
+    target = back_up(old_server.access(), tmp_path).target(old_server.access())
+    old_server.sql(change)
     with pytest.raises(VerificationFailed, match=r"table public\.paint has"):
         load_and_verify.verify_database(target)
 
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_dump_without_a_table_of_the_catalog_fails(
-    old: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+    old_server: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
-    old.create(INVOICES)
-    access = old.access(route)
+    old_server.create(INVOICES)
+    access = old_server.access(route)
     dump = access.dump
     monkeypatch.setattr(
         type(access), "dump", lambda _, major, words: dump(major, [*words, "--exclude-table-data=public.invoice"])
@@ -318,15 +328,15 @@ def test_dump_without_a_table_of_the_catalog_fails(
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_single_table(old: CaseServer, tmp_path: Path, route: str) -> None:
-    old.create(f"""{CASES["inherited_column_order"]} {CASES["hash_partition_by_enum"]} select lo_create(0);
+def test_single_table(old_server: CaseServer, tmp_path: Path, route: str) -> None:
+    old_server.create(f"""{CASES["inherited_column_order"]} {CASES["hash_partition_by_enum"]} select lo_create(0);
         create table "Odd, (one" ("A b" numeric(5, 2)[] not null default '{{1,2}}', n text collate "C" check (n <> ','),
             twice text generated always as (n || ')' || n) stored);
         insert into "Odd, (one" (n) values ('ß'); alter table login owner to shop;
         create type pair as (a int, b text); create table typed of pair (a not null); insert into typed values (1, 'x');
         alter default privileges grant select on tables to public""")
-    backup = back_up(old.access(route), tmp_path)
-    target = backup.target(old.access(route))
+    backup = back_up(old_server.access(route), tmp_path)
+    target = backup.target(old_server.access(route))
 
     def restore(table: str, where: str = "", **changes: Any) -> int:
         database = replace(target, source=replace(target.source, **changes))
@@ -335,25 +345,25 @@ def test_single_table(old: CaseServer, tmp_path: Path, route: str) -> None:
     for table in ('"Odd, (one"', "public.login", "account", "account_a", "typed"):
         restore(table)
         query = "select to_jsonb(t) from {} t order by 1"
-        assert old.sql(query.format("back")) == old.sql(query.format(table))
-        old.sql("drop table back")
+        assert old_server.sql(query.format("back")) == old_server.sql(query.format(table))
+        old_server.sql("drop table back")
     with pytest.raises(RestoreFailed, match='column "nothing" does not exist'):
         restore("login", "nothing = 1")
     with pytest.raises(VerificationFailed, match="checksum"):
         restore("login", sha256="00" * 32)
     with pytest.raises(PreflightFailed, match=r"no table public\.lost"):
         restore("lost")
-    old.sql("delete from login where id <= 7")
+    old_server.sql("delete from login where id <= 7")
     assert restore("login", "id not in (select id from login)") == 7
     owner = "select relowner::regrole::text, has_table_privilege('public', oid, 'select') from pg_class"
-    assert old.sql(f"{owner} where relname = 'back'") == [("shop", False)]
+    assert old_server.sql(f"{owner} where relname = 'back'") == [("shop", False)]
     with pytest.raises(TargetNotEmpty, match=r"already has public\.back"):
         restore("login")
 
 
-def test_commands(site: Site, database: Callable[..., str], absent: Callable[..., str]) -> None:
+def test_commands(site: Site, database: Callable[..., str], absent_database: Callable[..., str]) -> None:
     refused_table = "create domain pg_catalog.only_here as int; create table odd as select 1::only_here;"
-    site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent()})
+    site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent_database()})
     site.run("backup")
     assert "PostgreSQL refused" in site.run("restore", "--to", "spare", "--strict", expect=1).err
     partial = site.run("restore", "--to", "spare", "--resume", "--accept-incomplete", expect=3)
@@ -365,32 +375,36 @@ def test_commands(site: Site, database: Callable[..., str], absent: Callable[...
     assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
 
 
-def test_datastore_dump_belongs_to_the_restoring_role(old: CaseServer, new: CaseServer, tmp_path: Path) -> None:
-    old.create(
+def test_datastore_dump_belongs_to_the_restoring_role(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
+) -> None:
+    old_server.create(
         "create table kine (id serial primary key); insert into kine default values; grant all on kine to public"
     )
-    new.create(options="owner shop")
-    backup = back_up(old.access(), tmp_path)
+    new_server.create(options="owner shop")
+    backup = back_up(old_server.access(), tmp_path)
     archive: Any = SimpleNamespace(vault=backup.origin.vault, source=backup.entry)
-    access = new.access(user="shop")
+    access = new_server.access(user="shop")
     assert isinstance(access, NetworkDatabase)
     load_datastore(access, archive)
-    assert new.sql("select id, nextval('kine_id_seq') from kine") == [(1, 2)]
-    assert new.sql("select tableowner, hasindexes from pg_tables where tablename = 'kine'") == [("shop", True)]
+    assert new_server.sql("select id, nextval('kine_id_seq') from kine") == [(1, 2)]
+    assert new_server.sql("select tableowner, hasindexes from pg_tables where tablename = 'kine'") == [("shop", True)]
 
 
-def test_single_table_is_not_committed_before_the_checksum_matches(old: CaseServer, tmp_path: Path) -> None:
-    old.create(f"{INVOICES} create table later as select repeat('x', 100000) from generate_series(1, 50)")
-    backup = back_up(old.access(), tmp_path)
-    damaged = replace(backup, entry=replace(backup.entry, sha256="00" * 32)).target(old.access())
+def test_single_table_is_not_committed_before_the_checksum_matches(old_server: CaseServer, tmp_path: Path) -> None:
+    old_server.create(f"{INVOICES} create table later as select repeat('x', 100000) from generate_series(1, 50)")
+    backup = back_up(old_server.access(), tmp_path)
+    damaged = replace(backup, entry=replace(backup.entry, sha256="00" * 32)).target(old_server.access())
     with pytest.raises(VerificationFailed, match="checksum"):
         restore_table(damaged, backup.origin, TableRequest(table="invoice", new_name="back"))
-    assert old.sql("select to_regclass('back')") == [(None,)]
+    assert old_server.sql("select to_regclass('back')") == [(None,)]
 
 
 @both_routes
-def test_other_encoding(old: CaseServer, new: CaseServer, tmp_path: Path, route: str) -> None:
-    old.create("""create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'")
-    new.create()
-    assert back_up(old.access(route), tmp_path).restore(new.access(route)).refused == []
-    assert new.sql('table "Maße"') == [("größer",)]
+def test_other_encoding(old_server: CaseServer, new_server: CaseServer, tmp_path: Path, route: str) -> None:
+    old_server.create(
+        """create table "Maße" as select 'größer' as "Höhe" """, "template template0 encoding LATIN1 locale 'C'"
+    )
+    new_server.create()
+    assert back_up(old_server.access(route), tmp_path).restore(new_server.access(route)).refused == []
+    assert new_server.sql('table "Maße"') == [("größer",)]

@@ -33,7 +33,7 @@ SCENARIOS = sorted(
 
 
 @pytest.fixture(scope="module")
-def drilled(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
+def make_lab(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
     """Yield a factory for labs with the workload. Each test process has one lab at a time."""
     name = f"{lab_user.prefix}-drills"
     shapes: list[Sequence[str]] = []
@@ -51,18 +51,18 @@ def drilled(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
 
 @pytest.mark.parametrize("scenario", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in SCENARIOS])
 def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
-    drilled: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
+    make_lab: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
 ) -> None:
-    lab = drilled(THREE_SERVERS if scenario in THREE_SERVER_SCENARIOS else REFERENCE)
+    lab = make_lab(THREE_SERVERS if scenario in THREE_SERVER_SCENARIOS else REFERENCE)
     driller = DrillRunner(lab, lab_user)
 
-    def run_until_valid(left: int) -> CommandResult:
+    def run_until_valid(retries: int) -> CommandResult:
         driller.wait_until_healthy()
         result = driller.run_command("run", scenario)
-        return run_until_valid(left - 1) if result.status == INVALID and left else result
+        return run_until_valid(retries - 1) if result.status == INVALID and retries else result
 
-    done = run_until_valid(MAX_ATTEMPTS - 1)
-    if "modprobe sch_netem" in " ".join(f"{done.out} {done.err}".split()):
+    result = run_until_valid(MAX_ATTEMPTS - 1)
+    if "modprobe sch_netem" in " ".join(f"{result.out} {result.err}".split()):
         pytest.skip("containers share the host's kernel, which has no netem")
-    assert done.status in {PASSED, EXCEEDED}, f"{done.out}\n{done.err}"
+    assert result.status in {PASSED, EXCEEDED}, f"{result.out}\n{result.err}"
     driller.wait_until_healthy()

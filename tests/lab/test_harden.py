@@ -124,9 +124,9 @@ class Hardener:
         assert child.returncode == 0, stderr
 
 
-def assert_ok(ran: CommandResult) -> CommandResult:
-    assert ran.status == 0, ran.err
-    return ran
+def assert_ok(result: CommandResult) -> CommandResult:
+    assert result.status == 0, result.err
+    return result
 
 
 @pytest.fixture
@@ -210,7 +210,7 @@ def test_drill_reports_whether_patches_survive_an_upgrade(hardener: Hardener, ow
     assert "confirmed" not in " ".join(verdict["reasons"])
     reasons = [reason for reason in verdict["reasons"] if "patches" in reason]
     patches = verdict["patches"]
-    assert (patches["before"], patches["said"]) == (1, "")
+    assert (patches["before"], patches["error"]) == (1, "")
     assert (reasons == [], "periodSeconds" in patches["lost"]) == (own, not own), (reasons, patches)
     # A late prober on a busy machine makes the drill invalid, regardless of the patches.
     if status != INVALID:

@@ -75,13 +75,13 @@ def owner(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Owner:
 
 def test_new_machine_restores_with_only_the_bundle_and_identity(
     owner: Owner,
-    small: str,
-    absent: Callable[..., str],
+    small_database: str,
+    absent_database: Callable[..., str],
     tmp_path_factory: pytest.TempPathFactory,
     postgres: LabPostgres,
 ) -> None:
-    target = absent()
-    owner.site.write({"shop": small}, targets={"shop": target}, more=owner.recipients)
+    target = absent_database()
+    owner.site.write({"shop": small_database}, targets={"shop": target}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
     blank = Site(tmp_path_factory.mktemp("blank"), postgres)
@@ -100,13 +100,13 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     blank.run("restore", "--into", "files", *config)
     assert list((blank.path / "files").iterdir())
     assert (
-        blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["proofs_equal"] is True
+        blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
     )
     blank.run("keys", "open", *args, expect=14)
 
 
-def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
     (owner.site.path / "passphrase").write_text("another\n")
@@ -114,14 +114,14 @@ def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small: str) -> 
     output = owner.check(bundle)
     assert "opened by the bundle's passphrase and key (repokey-blake2)" in output
     assert re.search(r"descriptor is intact and signed \(\d{8}T", output), output
-    stranger = owner.identity.with_name("stranger")
-    stranger.write_text(f"{pyrage.x25519.Identity.generate()}\n")
-    owner.site.run("keys", "check", "--bundle", str(bundle), "--identity", str(stranger), expect=12)
+    unrelated_key = owner.identity.with_name("stranger")
+    unrelated_key.write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    owner.site.run("keys", "check", "--bundle", str(bundle), "--identity", str(unrelated_key), expect=12)
 
 
-def test_bundle_detects_a_rolled_back_vault(owner: Owner, small: str) -> None:
+def test_bundle_detects_a_rolled_back_vault(owner: Owner, small_database: str) -> None:
     site = owner.site
-    site.write({"shop": small}, more=owner.recipients)
+    site.write({"shop": small_database}, extra_yaml=owner.recipients)
     site.run("backup")
     shutil.copytree(site.vault, site.path / "snapshot")
     newest = site.run("backup", "--json").json()["id"]
@@ -132,8 +132,8 @@ def test_bundle_detects_a_rolled_back_vault(owner: Owner, small: str) -> None:
     assert newest in owner.check(bundle, expect=13)
 
 
-def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     old = owner.export().read_bytes()
     owner.site.run("keys", "rotate", "passphrase", "databases")
@@ -143,12 +143,14 @@ def test_bundle_from_before_a_passphrase_rotation_is_refused(owner: Owner, small
     assert "rejected the passphrase or key" in owner.check(bundle, expect=12)
 
 
-def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(owner: Owner, small: str, box: BorgServer) -> None:
+def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(
+    owner: Owner, small_database: str, borg_server: BorgServer
+) -> None:
     directory = owner.site.path
-    shutil.copy(box.key, directory / "box.key")
-    shutil.copy(box.known_hosts, directory / "hosts")
+    shutil.copy(borg_server.key, directory / "box.key")
+    shutil.copy(borg_server.known_hosts, directory / "hosts")
     keys = ", ssh: {key: box.key, known_hosts: hosts}"
-    owner.site.write({"shop": small}, url=box.url("drkit"), vault=keys, more=owner.recipients)
+    owner.site.write({"shop": small_database}, url=borg_server.url("drkit"), vault=keys, extra_yaml=owner.recipients)
     owner.site.run("backup")
     bundle = owner.export()
     files = owner.decrypt(bundle)
@@ -158,8 +160,8 @@ def test_storage_box_is_reached_with_the_ssh_keys_in_the_bundle(owner: Owner, sm
     assert "descriptor is intact and signed" in owner.check(bundle)
 
 
-def test_bundle_includes_the_borg_key_file(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, vault=", key_file: borg.key", more=owner.recipients)
+def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, vault=", key_file: borg.key", extra_yaml=owner.recipients)
     env = {**owner.site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_KEY_FILE": str(owner.site.path / "borg.key")}
     init = [BORG, "init", "--encryption", "keyfile-blake2", str(owner.site.vault)]
     subprocess.run(init, env=env, check=True, capture_output=True)
@@ -171,24 +173,24 @@ def test_bundle_includes_the_borg_key_file(owner: Owner, small: str) -> None:
     assert owner.site.run("points", "--json", "--config", "escrow/drkit.yaml").json()["points"]
 
 
-def test_ssh_private_key_works_as_an_identity(owner: Owner, small: str) -> None:
+def test_ssh_private_key_works_as_an_identity(owner: Owner, small_database: str) -> None:
     key = owner.identity.with_name("drawer")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)], check=True)
     public = key.with_name("drawer.pub").read_text().strip()
-    owner.site.write({"shop": small}, more=f"escrow: {{recipients: [{json.dumps(public)}]}}")
+    owner.site.write({"shop": small_database}, extra_yaml=f"escrow: {{recipients: [{json.dumps(public)}]}}")
     owner.site.run("backup")
     owner.identity = key
     owner.check(owner.export())
 
 
-def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small: str) -> None:
+def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small_database: str) -> None:
 
     def escrow() -> tuple[bool, str]:
         checks = owner.site.run("check", "--json").json()["checks"]
-        entry = next(check for check in checks if check["what"] == "escrow")
-        return entry["warning"], entry["said"]
+        entry = next(check for check in checks if check["name"] == "escrow")
+        return entry["warning"], entry["message"]
 
-    owner.site.write({"shop": small}, more=owner.recipients)
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     assert escrow() == (True, "no escrow: if this machine is lost, so are the keys to the backups")
     assert "WARNING  escrow" in owner.site.run("check").out
@@ -213,9 +215,9 @@ def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small: str
     assert "vaults.databases.borg-key has changed since" in output
 
 
-def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, small: str) -> None:
+def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, small_database: str) -> None:
     target = "clusters: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
-    owner.site.write({"shop": small}, more=f"{owner.recipients}\n{target}")
+    owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
     assert "NOT INCLUDED: clusters.spare.token" in result.out
@@ -228,17 +230,17 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
     assert b"token: {file: keys/clusters.spare.token}" in files["drkit.yaml"]
 
 
-def test_export_without_valid_recipients_writes_nothing(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small})
+def test_export_without_valid_recipients_writes_nothing(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database})
     result = owner.site.run("keys", "export", "--to", "b.age", expect=4)
     assert "escrow.recipients" in result.err
     assert not (owner.site.path / "b.age").exists()
-    owner.site.write({"shop": small}, more="escrow: {recipients: [nobody]}")
+    owner.site.write({"shop": small_database}, extra_yaml="escrow: {recipients: [nobody]}")
     assert "escrow.recipients.0" in owner.site.run("keys", "export", expect=4).err
 
 
-def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     before = {path for path in owner.site.path.rglob("*") if path.is_file()}
     dsn = (owner.site.path / "from-0.dsn").read_text()
@@ -257,10 +259,10 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
         assert child.returncode == 0, err
         captured += [out, err]
     new = (owner.site.path / "passphrase").read_text().strip()
-    former = owner.site.path / "passphrase.before"
+    old_passphrase_file = owner.site.path / "passphrase.before"
     # The previous passphrase is kept in its own file, with the same permissions.
-    assert former.stat().st_mode == (owner.site.path / "passphrase").stat().st_mode
-    files = {path for path in owner.site.path.rglob("*") if path.is_file()} - before - {former}
+    assert old_passphrase_file.stat().st_mode == (owner.site.path / "passphrase").stat().st_mode
+    files = {path for path in owner.site.path.rglob("*") if path.is_file()} - before - {old_passphrase_file}
     written = [path.read_bytes().decode(errors="replace") for path in files if path.is_relative_to(owner.site.path)]
     assert any("borg" in text for text in captured)
     for secret in (PASSPHRASE, new, private, dsn):
@@ -268,8 +270,8 @@ def test_key_commands_leak_no_secret_to_disk_or_the_process_list(owner: Owner, s
     assert new != PASSPHRASE
 
 
-def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     owner.site.run("keys", "export", "--printable", "page.html")
     page = (owner.site.path / "page.html").read_text()
@@ -281,18 +283,18 @@ def test_paper_copy_can_be_scanned_and_misread_lines_are_named(owner: Owner, sma
     scanned = owner.identity.with_name("LINES.txt")
     scanned.write_text("\n".join(line.replace(" ", "   ") for line in lines))
     assert "descriptor is intact and signed" in owner.check(scanned)
-    wrong = list(lines)
-    wrong[4] = wrong[4][:-6] + ("A" if wrong[4][-7] != "A" else "B") + wrong[4][-6:]
-    del wrong[9]
-    scanned.write_text("\n".join(wrong))
+    mistyped = list(lines)
+    mistyped[4] = mistyped[4][:-6] + ("A" if mistyped[4][-7] != "A" else "B") + mistyped[4][-6:]
+    del mistyped[9]
+    scanned.write_text("\n".join(mistyped))
     output = owner.check(scanned, expect=13)
     assert f"missing or misread lines (of {len(lines)}): 5, 10\n" in output
 
 
 def test_lost_machine_runbook_works_with_only_the_bundle_and_identity(
-    owner: Owner, small: str, tmp_path_factory: pytest.TempPathFactory, postgres: LabPostgres
+    owner: Owner, small_database: str, tmp_path_factory: pytest.TempPathFactory, postgres: LabPostgres
 ) -> None:
-    owner.site.write({"shop": small}, url=str(owner.site.vault), more=owner.recipients)
+    owner.site.write({"shop": small_database}, url=str(owner.site.vault), extra_yaml=owner.recipients)
     point = owner.site.run("backup", "--json").json()["point"]["id"]
     blank = Site(tmp_path_factory.mktemp("blank"), postgres)
     shutil.copy(owner.export(), blank.path / "escrow.age")
@@ -330,8 +332,8 @@ def _working_passphrases(site: Site) -> list[str]:
     return names
 
 
-def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     (owner.site.path / "passphrase").chmod(0o640)
     owner.site.run("keys", "rotate", "passphrase", "databases")
@@ -344,8 +346,8 @@ def test_rotation_replaces_the_passphrase_and_keeps_the_file_mode(owner: Owner, 
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, small: str, step: int) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, small_database: str, step: int) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     kill_rotation_at(owner.site, "passphrase", step)
     assert len(_working_passphrases(owner.site)) == 1
@@ -355,8 +357,8 @@ def test_killed_passphrase_rotation_is_completed_by_the_next_run(owner: Owner, s
     owner.site.run("verify")
 
 
-def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     for tenths in range(2, 30, 3):
         child = owner.site.start("keys", "rotate", "passphrase", "databases")
@@ -370,8 +372,8 @@ def test_rotation_killed_at_any_time_leaves_one_working_passphrase(owner: Owner,
     assert _working_passphrases(owner.site) == ["passphrase"]
 
 
-def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     text = owner.site.config.read_text()
     second = "  cluster: {url: second, passphrase: {file: passphrase}}\n"
     owner.site.config.write_text(text.replace("databases:\n", f"{second}databases:\n", 1))
@@ -381,13 +383,13 @@ def test_vaults_sharing_a_passphrase_file_rotate_together_despite_a_kill(owner: 
     subprocess.run(init, env=env, check=True, capture_output=True)
     kill_rotation_at(owner.site, "passphrase", 2)
     owner.site.run("keys", "rotate", "passphrase", "cluster")
-    messages = {check["what"]: check["said"] for check in owner.site.run("check", "--json").json()["checks"]}
+    messages = {check["name"]: check["message"] for check in owner.site.run("check", "--json").json()["checks"]}
     assert all("opened with the passphrase" in messages[f"vault {name}"] for name in ("cluster", "databases"))
     assert (owner.site.path / "passphrase").read_text().strip() != PASSPHRASE
 
 
-def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("keys", "rotate", "passphrase", "nonsense", expect=2)
     owner.site.environment["SECRET"] = PASSPHRASE
     owner.site.config.write_text(owner.site.config.read_text().replace("{file: passphrase}", "{env: SECRET}"))
@@ -395,8 +397,8 @@ def test_rotation_refuses_unknown_vault_env_passphrase_and_missing_key(owner: Ow
     owner.site.run("keys", "rotate", "signing-key", expect=12)
 
 
-def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small: str) -> None:
-    owner.site.write({"shop": small}, more=owner.recipients)
+def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small_database: str) -> None:
+    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
     owner.site.run("backup")
     (owner.site.path / "passphrase").write_text("wrong\n")
     owner.site.run("keys", "rotate", "passphrase", "databases", expect=12)
@@ -407,9 +409,9 @@ def test_failed_rotation_and_failed_export_leave_no_files(owner: Owner, small: s
 
 @pytest.mark.parametrize("step", [None, *range(4)])
 def test_signing_key_rotation_keeps_old_points_trusted_even_if_killed(
-    owner: Owner, small: str, step: int | None
+    owner: Owner, small_database: str, step: int | None
 ) -> None:
-    owner.site.write({"shop": small}, more=f"# who opens it\n{owner.recipients}  # the drawer's")
+    owner.site.write({"shop": small_database}, extra_yaml=f"# who opens it\n{owner.recipients}  # the drawer's")
     owner.site.run("backup")
     before = owner.site.config.read_text()
     old = load_verifier(load_config(owner.site.config)).keys

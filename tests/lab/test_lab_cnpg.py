@@ -97,7 +97,7 @@ def image(workload: Lab) -> str:
 
 
 @pytest.fixture(scope="module")
-def pair(workload: Lab, image: str) -> Iterator[Lab]:
+def cnpg_lab(workload: Lab, image: str) -> Iterator[Lab]:
     """Yield the lab with a healthy two-instance cluster and a pooler in a temporary namespace."""
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
     apply(workload, namespace, SECRET, cluster(image), pooler(image))
@@ -114,79 +114,82 @@ def query_service(lab: Lab, host: str, statement: str, database: str = "shop", p
     return kubectl(lab, "exec", "-n", NAMESPACE, pod, "-c", "postgres", "--", *command).out.strip()
 
 
-def test_instances_are_numbered_and_labeled_with_their_role(pair: Lab) -> None:
+def test_instances_are_numbered_and_labeled_with_their_role(cnpg_lab: Lab) -> None:
     pods = {
-        pod["metadata"]["name"]: pod["metadata"]["labels"] for pod in list_objects(pair, "pods", NAMESPACE, SELECTOR)
+        pod["metadata"]["name"]: pod["metadata"]["labels"]
+        for pod in list_objects(cnpg_lab, "pods", NAMESPACE, SELECTOR)
     }
     assert set(pods) == {"pair-1", "pair-2"}
     assert all(labels["cnpg.io/instanceName"] == name for name, labels in pods.items())
     assert sorted(labels["cnpg.io/instanceRole"] for labels in pods.values()) == ["primary", "replica"]
     assert all(labels["role"] == labels["cnpg.io/instanceRole"] for labels in pods.values())
-    claims = list_objects(pair, "persistentvolumeclaims", NAMESPACE, "cnpg.io/cluster=pair")
+    claims = list_objects(cnpg_lab, "persistentvolumeclaims", NAMESPACE, "cnpg.io/cluster=pair")
     assert {claim["metadata"]["name"] for claim in claims} == {"pair-1", "pair-2"}
 
 
-def test_status_names_the_pod_labeled_as_primary(pair: Lab) -> None:
-    status = cluster_status(pair, "pair", NAMESPACE)
-    primaries = list_objects(pair, "pods", NAMESPACE, "cnpg.io/cluster=pair,cnpg.io/instanceRole=primary")
+def test_status_names_the_pod_labeled_as_primary(cnpg_lab: Lab) -> None:
+    status = cluster_status(cnpg_lab, "pair", NAMESPACE)
+    primaries = list_objects(cnpg_lab, "pods", NAMESPACE, "cnpg.io/cluster=pair,cnpg.io/instanceRole=primary")
     names = [pod["metadata"]["name"] for pod in primaries]
     assert names == [status["currentPrimary"]] == [status["targetPrimary"]]
     assert (status["instances"], status["readyInstances"]) == (2, 2)
 
 
-def test_pg_dump_works_over_the_socket_in_the_primary_container(pair: Lab) -> None:
-    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
-    assert psql(pair, primary, NAMESPACE, "postgres", "select current_user, pg_is_in_recovery()") == "postgres|f"
+def test_pg_dump_works_over_the_socket_in_the_primary_container(cnpg_lab: Lab) -> None:
+    primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
+    assert psql(cnpg_lab, primary, NAMESPACE, "postgres", "select current_user, pg_is_in_recovery()") == "postgres|f"
     dump = ["pg_dump", "-h", "/controller/run", "-U", "postgres", "-d", "shop"]
-    result = kubectl(pair, "exec", "-n", NAMESPACE, primary, "-c", "postgres", "--", *dump)
+    result = kubectl(cnpg_lab, "exec", "-n", NAMESPACE, primary, "-c", "postgres", "--", *dump)
     assert "PostgreSQL database dump complete" in result.out, result.err
 
 
-def test_initdb_sets_the_owner_and_runs_post_init_sql(pair: Lab) -> None:
-    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_initdb_sets_the_owner_and_runs_post_init_sql(cnpg_lab: Lab) -> None:
+    primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
     owner = "select pg_get_userbyid(datdba) from pg_database where datname = 'shop'"
-    assert psql(pair, primary, NAMESPACE, "postgres", owner) == "keeper"
-    assert psql(pair, primary, NAMESPACE, "postgres", "select 1 from pg_roles where rolname = 'auditor'") == "1"
+    assert psql(cnpg_lab, primary, NAMESPACE, "postgres", owner) == "keeper"
+    assert psql(cnpg_lab, primary, NAMESPACE, "postgres", "select 1 from pg_roles where rolname = 'auditor'") == "1"
 
 
-def test_services_route_to_the_right_instances(pair: Lab) -> None:
-    assert query_service(pair, "pair-rw", "select pg_is_in_recovery()") == "f"
-    assert query_service(pair, "pair-ro", "select pg_is_in_recovery()") == "t"
-    assert query_service(pair, "pair-r", "select current_user") == "keeper"
-    assert query_service(pair, "pair-rw", "select 1", password="wrong") == ""
+def test_services_route_to_the_right_instances(cnpg_lab: Lab) -> None:
+    assert query_service(cnpg_lab, "pair-rw", "select pg_is_in_recovery()") == "f"
+    assert query_service(cnpg_lab, "pair-ro", "select pg_is_in_recovery()") == "t"
+    assert query_service(cnpg_lab, "pair-r", "select current_user") == "keeper"
+    assert query_service(cnpg_lab, "pair-rw", "select 1", password="wrong") == ""
 
 
-def test_owner_reaches_the_primary_through_the_pooler(pair: Lab) -> None:
-    until(lambda: query_service(pair, "pair-pooler", "select pg_is_in_recovery()") == "f", 60, 0.5)
+def test_owner_reaches_the_primary_through_the_pooler(cnpg_lab: Lab) -> None:
+    until(lambda: query_service(cnpg_lab, "pair-pooler", "select pg_is_in_recovery()") == "f", 60, 0.5)
 
 
-def test_replicas_and_poolers_log_in_with_client_certificates(pair: Lab) -> None:
-    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
-    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_replicas_and_poolers_log_in_with_client_certificates(cnpg_lab: Lab) -> None:
+    until(lambda: is_replica_in_sync(cnpg_lab, "pair", NAMESPACE), 60, 0.5)
+    primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
     clients = "select distinct client_dn from pg_stat_replication join pg_stat_ssl using (pid)"
-    assert psql(pair, primary, NAMESPACE, "postgres", clients) == "/CN=streaming_replica"
+    assert psql(cnpg_lab, primary, NAMESPACE, "postgres", clients) == "/CN=streaming_replica"
     passwords = "select rolname from pg_authid where rolpassword is not null and not rolsuper"
-    assert psql(pair, primary, NAMESPACE, "postgres", passwords) == "keeper"
+    assert psql(cnpg_lab, primary, NAMESPACE, "postgres", passwords) == "keeper"
     for name in ("pair-replication", "pair-pooler"):
-        secret = get_object(pair, "secret", name, NAMESPACE) or {}
+        secret = get_object(cnpg_lab, "secret", name, NAMESPACE) or {}
         assert (secret["type"], set(secret["data"])) == ("kubernetes.io/tls", {"tls.crt", "tls.key"})
 
 
-def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) -> None:
+def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(cnpg_lab: Lab) -> None:
     """A restore that drops the owner reference leaves PgBouncer without its login."""
 
     def integrated() -> bool:
-        status = cluster_status(pair, "pair", NAMESPACE).get("poolerIntegrations", {})
+        status = cluster_status(cnpg_lab, "pair", NAMESPACE).get("poolerIntegrations", {})
         return bool(status.get("pgBouncerIntegration", {}).get("secrets"))
 
     def set_owners(references: list[Any]) -> None:
         patch = json.dumps({"metadata": {"ownerReferences": references}})
-        kubectl(pair, "patch", "secret", "pair-pooler", "-n", NAMESPACE, "--type=merge", "-p", patch)
+        kubectl(cnpg_lab, "patch", "secret", "pair-pooler", "-n", NAMESPACE, "--type=merge", "-p", patch)
         # The real operator reconciles when the Pooler changes, as it does when a restore releases it.
-        kubectl(pair, "annotate", "pooler", "pair-pooler", "-n", NAMESPACE, "--overwrite", f"owners={len(references)}")
+        kubectl(
+            cnpg_lab, "annotate", "pooler", "pair-pooler", "-n", NAMESPACE, "--overwrite", f"owners={len(references)}"
+        )
 
     until(integrated, 30, 0.5)
-    references = (get_object(pair, "secret", "pair-pooler", NAMESPACE) or {})["metadata"]["ownerReferences"]
+    references = (get_object(cnpg_lab, "secret", "pair-pooler", NAMESPACE) or {})["metadata"]["ownerReferences"]
     try:
         set_owners([])
         until(lambda: not integrated(), 30, 0.5)
@@ -195,85 +198,85 @@ def test_pooler_is_integrated_only_while_the_cluster_owns_its_secret(pair: Lab) 
     until(integrated, 30, 0.5)
 
 
-def test_existing_app_secret_is_kept_and_superuser_secret_is_generated(pair: Lab) -> None:
-    existing = get_object(pair, "secret", "pair-app", NAMESPACE)
+def test_existing_app_secret_is_kept_and_superuser_secret_is_generated(cnpg_lab: Lab) -> None:
+    existing = get_object(cnpg_lab, "secret", "pair-app", NAMESPACE)
     assert existing is not None
     assert "ownerReferences" not in existing["metadata"]
     assert base64.b64decode(existing["data"]["password"]).decode() == APP_PASSWORD
-    generated = get_object(pair, "secret", "pair-superuser", NAMESPACE)
+    generated = get_object(cnpg_lab, "secret", "pair-superuser", NAMESPACE)
     assert generated is not None
     assert generated["metadata"]["ownerReferences"][0]["kind"] == "Cluster"
 
 
-def test_deleted_replica_is_recreated_on_its_volume(pair: Lab) -> None:
-    primary = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
+def test_deleted_replica_is_recreated_on_its_volume(cnpg_lab: Lab) -> None:
+    primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
     replica = ({"pair-1", "pair-2"} - {primary}).pop()
-    claim, pod = get_object(pair, "pvc", replica, NAMESPACE), get_object(pair, "pod", replica, NAMESPACE)
+    claim, pod = get_object(cnpg_lab, "pvc", replica, NAMESPACE), get_object(cnpg_lab, "pod", replica, NAMESPACE)
     assert claim is not None
     assert pod is not None
-    psql(pair, primary, NAMESPACE, "shop", "create table if not exists before_deletion ()")
-    kubectl(pair, "delete", "pod", "-n", NAMESPACE, replica)
+    psql(cnpg_lab, primary, NAMESPACE, "shop", "create table if not exists before_deletion ()")
+    kubectl(cnpg_lab, "delete", "pod", "-n", NAMESPACE, replica)
 
     def is_recreated() -> bool:
-        current = get_object(pair, "pod", replica, NAMESPACE)
+        current = get_object(cnpg_lab, "pod", replica, NAMESPACE)
         return current is not None and current["metadata"]["uid"] != pod["metadata"]["uid"]
 
     until(is_recreated, 60, 0.5)
-    until(lambda: is_healthy(pair, "pair", NAMESPACE), 90, 0.5)
-    claim_after = get_object(pair, "pvc", replica, NAMESPACE)
+    until(lambda: is_healthy(cnpg_lab, "pair", NAMESPACE), 90, 0.5)
+    claim_after = get_object(cnpg_lab, "pvc", replica, NAMESPACE)
     assert claim_after is not None
     assert claim_after["metadata"]["uid"] == claim["metadata"]["uid"]
-    assert psql(pair, replica, NAMESPACE, "shop", "select to_regclass('before_deletion')") == "before_deletion"
+    assert psql(cnpg_lab, replica, NAMESPACE, "shop", "select to_regclass('before_deletion')") == "before_deletion"
 
 
-def test_deleted_primary_fails_over_and_rejoins_as_a_replica(pair: Lab) -> None:
-    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
-    before = cluster_status(pair, "pair", NAMESPACE)["currentPrimary"]
-    kubectl(pair, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
-    until(lambda: cluster_status(pair, "pair", NAMESPACE).get("currentPrimary") not in {None, before}, 90, 0.5)
-    until(lambda: is_healthy(pair, "pair", NAMESPACE), 120, 0.5)
-    assert try_psql(pair, before, NAMESPACE, "postgres", "select pg_is_in_recovery()").out.strip() == "t"
-    until(lambda: query_service(pair, "pair-rw", "select pg_is_in_recovery()") == "f", 30, 0.5)
-    until(lambda: is_replica_in_sync(pair, "pair", NAMESPACE), 60, 0.5)
+def test_deleted_primary_fails_over_and_rejoins_as_a_replica(cnpg_lab: Lab) -> None:
+    until(lambda: is_replica_in_sync(cnpg_lab, "pair", NAMESPACE), 60, 0.5)
+    before = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
+    kubectl(cnpg_lab, "delete", "pod", "-n", NAMESPACE, before, "--wait=false")
+    until(lambda: cluster_status(cnpg_lab, "pair", NAMESPACE).get("currentPrimary") not in {None, before}, 90, 0.5)
+    until(lambda: is_healthy(cnpg_lab, "pair", NAMESPACE), 120, 0.5)
+    assert try_psql(cnpg_lab, before, NAMESPACE, "postgres", "select pg_is_in_recovery()").out.strip() == "t"
+    until(lambda: query_service(cnpg_lab, "pair-rw", "select pg_is_in_recovery()") == "f", 30, 0.5)
+    until(lambda: is_replica_in_sync(cnpg_lab, "pair", NAMESPACE), 60, 0.5)
 
 
-def test_recreated_cluster_is_empty_and_keeps_the_app_password(pair: Lab, image: str) -> None:
-    kubectl(pair, "delete", CLUSTERS, "-n", NAMESPACE, "pair")
-    until(lambda: not list_objects(pair, "pods", NAMESPACE, SELECTOR), 120, 0.5)
-    until(lambda: not list_objects(pair, "pvc", NAMESPACE, "cnpg.io/cluster=pair"), 60, 0.5)
-    assert get_object(pair, "secret", "pair-superuser", NAMESPACE) is None
-    apply(pair, cluster(image))
-    until(lambda: is_healthy(pair, "pair", NAMESPACE), 180, 0.5)
-    assert query_service(pair, "pair-rw", "select count(*) from pg_tables where schemaname = 'public'") == "0"
+def test_recreated_cluster_is_empty_and_keeps_the_app_password(cnpg_lab: Lab, image: str) -> None:
+    kubectl(cnpg_lab, "delete", CLUSTERS, "-n", NAMESPACE, "pair")
+    until(lambda: not list_objects(cnpg_lab, "pods", NAMESPACE, SELECTOR), 120, 0.5)
+    until(lambda: not list_objects(cnpg_lab, "pvc", NAMESPACE, "cnpg.io/cluster=pair"), 60, 0.5)
+    assert get_object(cnpg_lab, "secret", "pair-superuser", NAMESPACE) is None
+    apply(cnpg_lab, cluster(image))
+    until(lambda: is_healthy(cnpg_lab, "pair", NAMESPACE), 180, 0.5)
+    assert query_service(cnpg_lab, "pair-rw", "select count(*) from pg_tables where schemaname = 'public'") == "0"
 
 
-def test_cluster_with_lost_volumes_is_not_reinitialized(pair: Lab, image: str) -> None:
+def test_cluster_with_lost_volumes_is_not_reinitialized(cnpg_lab: Lab, image: str) -> None:
     """An empty cluster would look healthy."""
     lost, fresh = ({**cluster(image), "metadata": {"name": name, "namespace": NAMESPACE}} for name in ("lost", "fresh"))
     for obj in (lost, fresh):
         obj["spec"] = {**obj["spec"], "instances": 1, "bootstrap": {"initdb": {"database": "shop"}}}
-    apply(pair, lost)
-    until(lambda: is_healthy(pair, "lost", NAMESPACE, 1), 180, 0.5)
+    apply(cnpg_lab, lost)
+    until(lambda: is_healthy(cnpg_lab, "lost", NAMESPACE, 1), 180, 0.5)
     before = {
         deployment["metadata"]["name"]: deployment["spec"]["replicas"]
-        for deployment in list_objects(pair, "deployments", "cnpg-system")
+        for deployment in list_objects(cnpg_lab, "deployments", "cnpg-system")
     }
-    kubectl(pair, "scale", "deployment", "-n", "cnpg-system", "--replicas=0", *before)
+    kubectl(cnpg_lab, "scale", "deployment", "-n", "cnpg-system", "--replicas=0", *before)
     try:
-        until(lambda: not list_objects(pair, "pods", "cnpg-system"), 90, 0.5)
-        kubectl(pair, "delete", "pvc,pods", "-n", NAMESPACE, "-l", "cnpg.io/cluster=lost", "--wait=true")
+        until(lambda: not list_objects(cnpg_lab, "pods", "cnpg-system"), 90, 0.5)
+        kubectl(cnpg_lab, "delete", "pvc,pods", "-n", NAMESPACE, "-l", "cnpg.io/cluster=lost", "--wait=true")
     finally:
         for name, replicas in before.items():
-            kubectl(pair, "scale", "deployment", "-n", "cnpg-system", f"--replicas={replicas}", name)
+            kubectl(cnpg_lab, "scale", "deployment", "-n", "cnpg-system", f"--replicas={replicas}", name)
     object_list = json.dumps({"apiVersion": "v1", "kind": "List", "items": [fresh]})
-    until(lambda: kubectl(pair, "apply", "--server-side", "-f", "-", stdin=object_list).status == 0, 90, 0.5)
-    until(lambda: is_healthy(pair, "fresh", NAMESPACE, 1), 180, 0.5)
-    assert not list_objects(pair, "pvc", NAMESPACE, "cnpg.io/cluster=lost")
-    assert not list_objects(pair, "pods", NAMESPACE, "cnpg.io/cluster=lost")
-    kubectl(pair, "delete", CLUSTERS, "-n", NAMESPACE, "lost", "fresh")
+    until(lambda: kubectl(cnpg_lab, "apply", "--server-side", "-f", "-", stdin=object_list).status == 0, 90, 0.5)
+    until(lambda: is_healthy(cnpg_lab, "fresh", NAMESPACE, 1), 180, 0.5)
+    assert not list_objects(cnpg_lab, "pvc", NAMESPACE, "cnpg.io/cluster=lost")
+    assert not list_objects(cnpg_lab, "pods", NAMESPACE, "cnpg.io/cluster=lost")
+    kubectl(cnpg_lab, "delete", CLUSTERS, "-n", NAMESPACE, "lost", "fresh")
 
 
-@pytest.mark.skipif(releases.operator_from_environment() is not None, reason="the real operator is given")
+@pytest.mark.skipif(releases.operator_from_environment() is not None, reason="applies only to the operator stand-in")
 def test_stand_in_identifies_itself_in_its_name_and_log(workload: Lab) -> None:
     deployments = list_objects(workload, "deployments", "cnpg-system")
     assert [deployment["metadata"]["name"] for deployment in deployments] == ["cnpg-stand-in-controller-manager"]

@@ -12,7 +12,7 @@ from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.lab import containers, extra_nodes, traffic_routing
 from drkit.lab.lab_provider import LabPower
-from drkit.lab.lifecycle import RUNNING
+from drkit.lab.containers import RUNNING
 from drkit.lab.topology import ContainerRole
 from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
@@ -36,13 +36,13 @@ TARGET_NODE = "agent-1"
 
 
 @pytest.fixture(autouse=True)
-def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def isolated_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep revert notes in a private state directory."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
 @pytest.fixture(scope="module")
-def small(lab_user: LabUser) -> Iterator[dict[str, Any]]:
+def private_lab(lab_user: LabUser) -> Iterator[dict[str, Any]]:
     """Start a separate lab, so that the shared lab's nodes stay powered on."""
     name = f"{lab_user.prefix}-faults"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
@@ -51,21 +51,21 @@ def small(lab_user: LabUser) -> Iterator[dict[str, Any]]:
 
 
 @pytest.fixture
-def topology(small: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return extra_nodes.require_lab(docker_engine, small["name"])
+def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
+    return extra_nodes.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
-def power(small: dict[str, Any], docker_engine: DockerClient) -> LabPower:
-    return LabPower(docker_engine, small["name"])
+def power(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabPower:
+    return LabPower(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
-def means(small: dict[str, Any], power: LabPower) -> Iterator[FaultContext]:
+def context(private_lab: dict[str, Any], power: LabPower) -> Iterator[FaultContext]:
     """Yield a fault context with a local watchdog."""
-    with connect_node(small, TARGET_NODE) as node:
+    with connect_node(private_lab, TARGET_NODE) as node:
         yield FaultContext(
-            "20261122T024500Z-lab", small["name"], {TARGET_NODE: node}, power=power, watchdog=LocalWatchdog()
+            "20261122T024500Z-lab", private_lab["name"], {TARGET_NODE: node}, power=power, watchdog=LocalWatchdog()
         )
 
 
@@ -76,11 +76,11 @@ class LabFaultSuite(FaultSuite):
     provider_method: ClassVar[str]
 
     @pytest.fixture
-    def make(self, means: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), means)
+    def make_fault(self, context: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
 
     @pytest.fixture
-    def remains(self) -> Callable[[], str]:
+    def list_leftovers(self) -> Callable[[], str]:
         """Return a function that lists leftover revert notes."""
         return lambda: " ".join(path.name for path in watchdog.note_path("").parent.glob("*"))
 
@@ -97,7 +97,7 @@ class TestPowerOff(LabFaultSuite):
     provider_method = "power_off"
 
     @pytest.fixture
-    def there(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
+    def has_effect(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault through the Docker engine."""
 
         def is_off() -> bool:
@@ -114,13 +114,13 @@ class TestDetach(LabFaultSuite):
     provider_method = "detach"
 
     @pytest.fixture
-    def there(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
+    def has_effect(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault in HAProxy's configuration."""
         balancer = docker_engine.containers.get(topology.first(ContainerRole.BALANCER).name)
         return lambda: TARGET_NODE not in traffic_routing.read_balancer(balancer).targets
 
-    def test_health_checks_resume_after_the_revert(self, make: FaultFactory, power: LabPower) -> None:
-        fault = make()
+    def test_health_checks_resume_after_the_revert(self, make_fault: FaultFactory, power: LabPower) -> None:
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
         assert power.target_health({TARGET_NODE}) == ()
@@ -128,25 +128,25 @@ class TestDetach(LabFaultSuite):
         until(lambda: {target.port for target in power.target_health({TARGET_NODE})} == {80, 443})
 
 
-def test_reset_is_confirmed_only_after_a_reboot(means: FaultContext) -> None:
-    fault = factory.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), means)
+def test_reset_is_confirmed_only_after_a_reboot(context: FaultContext) -> None:
+    fault = factory.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), context)
     assert fault.prepare().obstacle == ""
     fault.arm(LONG)
     assert fault.confirm() == ""
     fault.inject()
     until(fault.confirm, seconds=120, every=0.5)
     fault.revert()
-    assert shell(means.nodes[TARGET_NODE], "echo up") == "up\n"
+    assert shell(context.nodes[TARGET_NODE], "echo up") == "up\n"
 
 
-def test_lab_requires_a_local_watchdog(means: FaultContext, power: LabPower) -> None:
+def test_lab_requires_a_local_watchdog(context: FaultContext, power: LabPower) -> None:
     """No other host can reach the local Docker engine."""
-    note = watchdog.RevertNote("a-note", means.cluster, "power-off", ProviderRevert("server-1"), TARGET_NODE)
-    assert "has to be local" in HostWatchdog(means.nodes[TARGET_NODE]).find_obstacle(note, power)
+    note = watchdog.RevertNote("a-note", context.cluster, "power-off", ProviderRevert("server-1"), TARGET_NODE)
+    assert "has to be local" in HostWatchdog(context.nodes[TARGET_NODE]).find_obstacle(note, power)
 
 
 def test_all_machines_run_after_the_fault_tests(
-    docker_engine: DockerClient, small: dict[str, Any], means: FaultContext
+    docker_engine: DockerClient, private_lab: dict[str, Any], context: FaultContext
 ) -> None:
-    assert set(containers.container_states(docker_engine, small["name"]).values()) == {RUNNING}
-    assert means.nodes[TARGET_NODE].run(["true"], deadline=30).status == 0
+    assert set(containers.container_states(docker_engine, private_lab["name"]).values()) == {RUNNING}
+    assert context.nodes[TARGET_NODE].run(["true"], deadline=30).status == 0

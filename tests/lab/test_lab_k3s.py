@@ -48,7 +48,7 @@ exec {_LIBRARY}/k3s "$@"
 
 
 @pytest.fixture(scope="module")
-def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def packed_k3s(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Pack the stand-in into one executable file."""
     directory = tmp_path_factory.mktemp("packed")
     standin_build.write_kubernetes(directory / "root")
@@ -66,10 +66,10 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def given(packed: Path, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Lab]:
+def custom_k3s_lab(packed_k3s: Path, lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Lab]:
     """Start a one-node lab with the packed file, and remove the lab and its image afterwards."""
     name = f"{lab_user.prefix}-given"
-    lab = lab_user.run("up", "--agents", "0", "--k3s", str(packed), "--json", name=name).json()
+    lab = lab_user.run("up", "--agents", "0", "--k3s", str(packed_k3s), "--json", name=name).json()
     image = node_image(lab, docker_engine)
     yield lab
     lab_user.run("down", name=name)
@@ -80,18 +80,18 @@ def node_image(lab: Lab, docker_engine: DockerClient) -> str:
     return str(docker_engine.containers.get(lab["nodes"][0]["container"]).attrs["Config"]["Image"])
 
 
-def test_nodes_run_the_given_binary(given: Lab, packed: Path) -> None:
-    digest = hashlib.sha256(packed.read_bytes()).hexdigest()
-    assert ssh(given, "server-1", "sha256sum /usr/local/bin/k3s").out.split()[0] == digest
-    assert kubectl(given, "get", "nodes", "-o", "name").out.strip() == "node/server-1"
-    assert given["k3s"]["kind"] == "stand-in"
-    assert given["k3s"]["version"] in ssh(given, "server-1", "k3s --version").out
+def test_nodes_run_the_given_binary(custom_k3s_lab: Lab, packed_k3s: Path) -> None:
+    digest = hashlib.sha256(packed_k3s.read_bytes()).hexdigest()
+    assert ssh(custom_k3s_lab, "server-1", "sha256sum /usr/local/bin/k3s").out.split()[0] == digest
+    assert kubectl(custom_k3s_lab, "get", "nodes", "-o", "name").out.strip() == "node/server-1"
+    assert custom_k3s_lab["k3s"]["kind"] == "stand-in"
+    assert custom_k3s_lab["k3s"]["version"] in ssh(custom_k3s_lab, "server-1", "k3s --version").out
 
 
-def test_node_image_does_not_contain_the_stand_in(given: Lab, docker_engine: DockerClient) -> None:
+def test_node_image_does_not_contain_the_stand_in(custom_k3s_lab: Lab, docker_engine: DockerClient) -> None:
     command = ["ls", "/usr/local/lib", "/usr/local/bin"]
-    image = node_image(given, docker_engine)
-    labels = {LABEL: given["name"]}
+    image = node_image(custom_k3s_lab, docker_engine)
+    labels = {LABEL: custom_k3s_lab["name"]}
     container = labeled_container(image, labels, command=command).with_kwargs(labels=labels, network="none")
     with container:
         assert container.wait() == 0
@@ -100,8 +100,8 @@ def test_node_image_does_not_contain_the_stand_in(given: Lab, docker_engine: Doc
     assert "k3s" in listing
 
 
-def test_existing_lab_with_another_k3s_is_refused(given: Lab, lab_user: LabUser) -> None:
-    result = lab_user.run("up", "--agents", "0", name=given["name"], expect=14)
+def test_existing_lab_with_another_k3s_is_refused(custom_k3s_lab: Lab, lab_user: LabUser) -> None:
+    result = lab_user.run("up", "--agents", "0", name=custom_k3s_lab["name"], expect=14)
     assert "the custom k3s" in result.err
 
 

@@ -38,7 +38,7 @@ def count_resources(engine: DockerClient, name: str) -> int:
 
 
 @pytest.fixture(scope="module")
-def single(lab_user: LabUser) -> Iterator[Lab]:
+def single_server_lab(lab_user: LabUser) -> Iterator[Lab]:
     """Start one server with an external PostgreSQL datastore."""
     name = f"{lab_user.prefix}-single"
     yield lab_user.run("up", "--agents", "0", "--datastore", "postgres", "--json", name=name).json()
@@ -46,80 +46,86 @@ def single(lab_user: LabUser) -> Iterator[Lab]:
 
 
 @pytest.fixture(scope="module")
-def quorum(lab_user: LabUser) -> Iterator[Lab]:
+def three_server_lab(lab_user: LabUser) -> Iterator[Lab]:
     """Start three servers that run the sample workload without agents."""
     name = f"{lab_user.prefix}-quorum"
     yield lab_user.run("up", "--servers", "3", "--agents", "0", "--workload", "--json", name=name).json()
     lab_user.run("down", name=name)
 
 
-def test_three_servers_form_one_etcd_cluster(quorum: Lab) -> None:
+def test_three_servers_form_one_etcd_cluster(three_server_lab: Lab) -> None:
     for server in ("server-1", "server-2", "server-3"):
-        listing = json.loads(kubectl(quorum, "get", "nodes", "-o", "json", server=server).out)["items"]
+        listing = json.loads(kubectl(three_server_lab, "get", "nodes", "-o", "json", server=server).out)["items"]
         assert {node["metadata"]["name"] for node in listing} == {"server-1", "server-2", "server-3"}
         assert all("node-role.kubernetes.io/etcd" in node["metadata"]["labels"] for node in listing)
 
 
-def test_workload_is_healthy_on_servers_without_agents(quorum: Lab) -> None:
-    assert quorum["workload"]["problems"] == []
-    assert quorum["workload"]["healthy"] is True
+def test_workload_is_healthy_on_servers_without_agents(three_server_lab: Lab) -> None:
+    assert three_server_lab["workload"]["problems"] == []
+    assert three_server_lab["workload"]["healthy"] is True
 
 
-def test_two_labs_are_isolated_from_each_other(single: Lab, quorum: Lab) -> None:
-    assert single["network"] != quorum["network"]
-    other = quorum["nodes"][0]["address"]
-    reach = f"timeout 3 bash -c 'exec 3<>/dev/tcp/{other}/22'"
-    assert ssh(quorum, "server-2", reach).status == 0
-    assert ssh(single, "server-1", reach).status != 0
-    assert ssh(single, "server-1", f"getent hosts server-1.{quorum['dns']['zone']}").status != 0
+def test_two_labs_are_isolated_from_each_other(single_server_lab: Lab, three_server_lab: Lab) -> None:
+    assert single_server_lab["network"] != three_server_lab["network"]
+    other = three_server_lab["nodes"][0]["address"]
+    connect_command = f"timeout 3 bash -c 'exec 3<>/dev/tcp/{other}/22'"
+    assert ssh(three_server_lab, "server-2", connect_command).status == 0
+    assert ssh(single_server_lab, "server-1", connect_command).status != 0
+    assert ssh(single_server_lab, "server-1", f"getent hosts server-1.{three_server_lab['dns']['zone']}").status != 0
 
 
 def test_cluster_survives_a_power_cut_of_all_servers(
-    quorum: Lab, lab_user: LabUser, docker_engine: DockerClient
+    three_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
 ) -> None:
-    assert kubectl(quorum, "create", "configmap", "written", "--from-literal=before=cut").status == 0
-    nodes = [docker_engine.containers.get(node["container"]) for node in quorum["nodes"]]
+    assert kubectl(three_server_lab, "create", "configmap", "written", "--from-literal=before=cut").status == 0
+    nodes = [docker_engine.containers.get(node["container"]) for node in three_server_lab["nodes"]]
     for node in nodes:
         node.kill()
     for node in nodes:
         node.start()
-    until(lambda: kubectl(quorum, "get", "configmap", "written", "-o", "jsonpath={.data.before}").out == "cut")
-    until(lambda: kubectl(quorum, "get", "--raw=/readyz", server="server-3").out == "ok")
+    until(
+        lambda: kubectl(three_server_lab, "get", "configmap", "written", "-o", "jsonpath={.data.before}").out == "cut"
+    )
+    until(lambda: kubectl(three_server_lab, "get", "--raw=/readyz", server="server-3").out == "ok")
 
     def healthy() -> bool:
-        status = lab_user.run("status", "--json", name=quorum["name"]).json()["workload"]
+        status = lab_user.run("status", "--json", name=three_server_lab["name"]).json()["workload"]
         return status is not None and status["healthy"] is True
 
     until(healthy, 300, 2)
 
 
 def test_up_waits_for_a_heartbeat_from_a_restarted_node(
-    quorum: Lab, lab_user: LabUser, docker_engine: DockerClient
+    three_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
 ) -> None:
     """The node may still be marked Ready from before the power cut."""
     container = docker_engine.containers.get(
-        next(node["container"] for node in quorum["nodes"] if node["name"] == "server-3")
+        next(node["container"] for node in three_server_lab["nodes"] if node["name"] == "server-3")
     )
     container.kill()
-    again = lab_user.run("up", "--servers", "3", "--agents", "0", "--json", name=quorum["name"]).json()
-    assert again["state"] == "up"
+    second_status = lab_user.run(
+        "up", "--servers", "3", "--agents", "0", "--json", name=three_server_lab["name"]
+    ).json()
+    assert second_status["state"] == "up"
     container.reload()
-    heartbeat = parse_heartbeats(kubectl(quorum, "get", "nodes", "-o", "json").out)["server-3"]
+    heartbeat = parse_heartbeats(kubectl(three_server_lab, "get", "nodes", "-o", "json").out)["server-3"]
     assert heartbeat > datetime.fromisoformat(container.attrs["State"]["StartedAt"]).timestamp()
 
 
-def test_existing_lab_with_another_topology_is_refused(quorum: Lab, lab_user: LabUser) -> None:
-    result = lab_user.run("up", "--servers", "1", name=quorum["name"], expect=14)
+def test_existing_lab_with_another_topology_is_refused(three_server_lab: Lab, lab_user: LabUser) -> None:
+    result = lab_user.run("up", "--servers", "1", name=three_server_lab["name"], expect=14)
     assert "3 servers" in result.err
 
 
-def test_missing_lab_is_reported_with_the_existing_ones(single: Lab, lab_user: LabUser) -> None:
+def test_missing_lab_is_reported_with_the_existing_ones(single_server_lab: Lab, lab_user: LabUser) -> None:
     result = lab_user.run("status", name=f"{lab_user.prefix}-none", expect=16)
-    assert single["name"] in result.err
+    assert single_server_lab["name"] in result.err
     assert lab_user.run("down", "--json", name=f"{lab_user.prefix}-none").json()["removed"] == 0
 
 
-def test_interrupted_up_removes_the_partial_lab(single: Lab, lab_user: LabUser, docker_engine: DockerClient) -> None:
+def test_interrupted_up_removes_the_partial_lab(
+    single_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
+) -> None:
     name = f"{lab_user.prefix}-interrupted"
     child = lab_user.start("up", "--agents", "0", name=name)
     until(lambda: containers.get(docker_engine, f"drkit-lab-{name}-server-1") is not None)
@@ -130,7 +136,7 @@ def test_interrupted_up_removes_the_partial_lab(single: Lab, lab_user: LabUser, 
 
 
 def test_killed_up_is_resumed_and_a_concurrent_up_waits(
-    single: Lab, lab_user: LabUser, docker_engine: DockerClient
+    single_server_lab: Lab, lab_user: LabUser, docker_engine: DockerClient
 ) -> None:
     name = f"{lab_user.prefix}-killed"
     child = lab_user.start("up", "--agents", "0", "--datastore", "sqlite", name=name)
@@ -155,9 +161,9 @@ def test_killed_up_is_resumed_and_a_concurrent_up_waits(
     lab_user.run("down", name=name)
     assert count_resources(docker_engine, name) == 0
     assert not directory.exists()
-    assert count_resources(docker_engine, single["name"]) > 0
+    assert count_resources(docker_engine, single_server_lab["name"]) > 0
 
 
-def test_lab_starts_with_a_postgresql_datastore(single: Lab) -> None:
-    assert single["database"]
-    assert kubectl(single, "get", "nodes", "-o", "name").out.strip() == "node/server-1"
+def test_lab_starts_with_a_postgresql_datastore(single_server_lab: Lab) -> None:
+    assert single_server_lab["database"]
+    assert kubectl(single_server_lab, "get", "nodes", "-o", "name").out.strip() == "node/server-1"

@@ -81,27 +81,27 @@ class Sandbox:
 
 
 @pytest.fixture
-def place(lab: dict[str, Any]) -> Sandbox:
+def sandbox(lab: dict[str, Any]) -> Sandbox:
     return Sandbox(lab)
 
 
-def test_every_built_in_kind_survives_export_delete_and_restore(api: HttpApi, place: Sandbox) -> None:
-    definition = sample_objects.definition(place.prefix)
-    objects = sample_objects.objects(place.prefix, place.namespace)
-    everything = [definition, *objects]
+def test_every_built_in_kind_survives_export_delete_and_restore(api: HttpApi, sandbox: Sandbox) -> None:
+    definition = sample_objects.definition(sandbox.prefix)
+    objects = sample_objects.objects(sandbox.prefix, sandbox.namespace)
+    all_objects = [definition, *objects]
     try:
-        place.apply([definition])
-        place.kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
-        place.apply(objects)
+        sandbox.apply([definition])
+        sandbox.kubectl("wait", "--for=condition=Established", f"crd/{definition['metadata']['name']}")
+        sandbox.apply(objects)
         before = export(api)
-        first = place.files(before)
+        first = sandbox.files(before)
         assert _missing_kinds(before, first) == []
-        place.clear(everything)
-        assert place.files(export(api)) == {}
+        sandbox.clear(all_objects)
+        assert sandbox.files(export(api)) == {}
         _restore(api, before, first)
-        second = place.files(export(api))
+        second = sandbox.files(export(api))
     finally:
-        place.clear(everything)
+        sandbox.clear(all_objects)
     _assert_same_files(first, second)
 
 
@@ -139,36 +139,36 @@ def _rbac_manifest() -> str:
     return (resources.files("drkit.cluster") / "rbac.yaml").read_text(encoding="utf-8")
 
 
-def _connect_as_reader(lab: dict[str, Any], place: Sandbox) -> HttpApi:
+def _connect_as_reader(lab: dict[str, Any], sandbox: Sandbox) -> HttpApi:
     """Connect with only the permissions in drkit/cluster/rbac.yaml."""
-    place.kubectl("apply", "-f", "-", stdin=_rbac_manifest())
-    token = place.kubectl("create", "token", "drkit-reader", "-n", "drkit").strip()
+    sandbox.kubectl("apply", "-f", "-", stdin=_rbac_manifest())
+    token = sandbox.kubectl("create", "token", "drkit-reader", "-n", "drkit").strip()
     access = load_kubeconfig(Path(str(lab["kubeconfig"])))
     return connect(replace(access, credentials=KubeCredentials(token=token)))
 
 
-def test_read_only_permissions_are_enough_to_export(lab: dict[str, Any], place: Sandbox, api: HttpApi) -> None:
+def test_read_only_permissions_are_enough_to_export(lab: dict[str, Any], sandbox: Sandbox, api: HttpApi) -> None:
     try:
-        reader = _connect_as_reader(lab, place)
+        reader = _connect_as_reader(lab, sandbox)
         exported = export(reader)
-        assert exported.details["lacking"] == {}
+        assert exported.details["unreadable"] == {}
         assert exported.details["kinds"].keys() == export(api).details["kinds"].keys()
         assert {obj["kind"] for obj in exported.raw} >= {"Secret", "Node", "ClusterRole", "Pod", "Lease"}
         changed = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "default"}}
-        with pytest.raises(KubeRefused) as caught:
+        with pytest.raises(KubeRefused) as excinfo:
             reader.apply("/api/v1/namespaces/default/configmaps/a", changed, dry_run=True)
-        assert caught.value.status == 403
+        assert excinfo.value.status == 403
     finally:
-        place.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=_rbac_manifest())
+        sandbox.kubectl("delete", "--ignore-not-found", "--timeout=100s", "-f", "-", stdin=_rbac_manifest())
 
 
-def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: HttpApi, place: Sandbox) -> None:
+def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: HttpApi, sandbox: Sandbox) -> None:
     service: Object = {
         "apiVersion": "apiregistration.k8s.io/v1",
         "kind": "APIService",
-        "metadata": {"name": f"v1.{place.prefix}.example.com"},
+        "metadata": {"name": f"v1.{sandbox.prefix}.example.com"},
         "spec": {
-            "group": f"{place.prefix}.example.com",
+            "group": f"{sandbox.prefix}.example.com",
             "version": "v1",
             "groupPriorityMinimum": 100,
             "versionPriority": 1,
@@ -176,55 +176,64 @@ def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: Htt
             "insecureSkipTLSVerify": True,
         },
     }
-    definition = sample_objects.definition(f"{place.prefix}-none")
+    definition = sample_objects.definition(f"{sandbox.prefix}-none")
     for version in definition["spec"]["versions"]:
         version["served"] = False
     try:
-        place.apply([service, definition])
-        until(lambda: f"{place.prefix}.example.com/v1" in api.discover().failed, every=0.5)
+        sandbox.apply([service, definition])
+        until(lambda: f"{sandbox.prefix}.example.com/v1" in api.discover().failed, every=0.5)
         exported = export(api)
-        assert list(exported.details["lacking"]) == [f"{place.prefix}.example.com/v1"]
-        assert not [path for path in exported.details["kinds"] if f"{place.prefix}-none" in path]
+        assert list(exported.details["unreadable"]) == [f"{sandbox.prefix}.example.com/v1"]
+        assert not [path for path in exported.details["kinds"] if f"{sandbox.prefix}-none" in path]
         names = {obj["metadata"]["name"] for obj in exported.raw}
         assert {service["metadata"]["name"], definition["metadata"]["name"]} <= names
     finally:
-        place.clear([service, definition])
+        sandbox.clear([service, definition])
     until(lambda: not api.discover().failed, every=0.5)
 
 
-def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpApi, place: Sandbox) -> None:
+def test_large_objects_and_unusual_names_can_be_exported_and_applied(api: HttpApi, sandbox: Sandbox) -> None:
     role: Object = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "rules": []}
-    names = [f"{place.prefix}:a:B", f"{place.prefix}:A:b", f"{place.prefix}-{'x' * 230}", f"{place.prefix} a\\,;=@~#ä"]
-    namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}
-    odd: list[Object] = [{**role, "metadata": {"name": name}} for name in names]
+    names = [
+        f"{sandbox.prefix}:a:B",
+        f"{sandbox.prefix}:A:b",
+        f"{sandbox.prefix}-{'x' * 230}",
+        f"{sandbox.prefix} a\\,;=@~#ä",
+    ]
+    namespace: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": sandbox.namespace}}
+    unusual_roles: list[Object] = [{**role, "metadata": {"name": name}} for name in names]
     try:
-        for obj in odd:
+        for obj in unusual_roles:
             api.apply(_CLUSTER_ROLES.object_path("", obj["metadata"]["name"]), obj, dry_run=False)
-        place.apply([namespace])
+        sandbox.apply([namespace])
         for number in range(6):
             name = f"large-{number}"
             data = {"text": f"{number} ä\n" * 200_000}
-            large = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": place.namespace}}
-            path = f"/api/v1/namespaces/{place.namespace}/configmaps/{name}"
+            large = {
+                "apiVersion": "v1",
+                "kind": "ConfigMap",
+                "metadata": {"name": name, "namespace": sandbox.namespace},
+            }
+            path = f"/api/v1/namespaces/{sandbox.namespace}/configmaps/{name}"
             api.apply(path, {**large, "data": data}, dry_run=False)
         exported = export(api)
-        assert exported.details["lacking"] == {}
+        assert exported.details["unreadable"] == {}
         created = [
             obj
             for kind, obj in exported.manifests
-            if _in_sandbox(place, obj) and kind.plural in {"clusterroles", "configmaps"}
+            if _in_sandbox(sandbox, obj) and kind.plural in {"clusterroles", "configmaps"}
         ]
         assert sorted(obj["metadata"]["name"] for obj in created if obj["kind"] == "ClusterRole") == sorted(names)
         assert len([obj for obj in created if len(str(obj)) > 1_000_000]) == 6
-        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.manifests if _in_sandbox(place, obj)])
+        dry_run = dry_run_objects(api, [(kind, obj) for kind, obj in exported.manifests if _in_sandbox(sandbox, obj)])
         assert (dry_run.refused, dry_run.skipped) == ((), ())
     finally:
-        place.clear([*odd, namespace])
+        sandbox.clear([*unusual_roles, namespace])
 
 
-def _in_sandbox(place: Sandbox, obj: Object) -> bool:
+def _in_sandbox(sandbox: Sandbox, obj: Object) -> bool:
     metadata = obj["metadata"]
-    return bool(metadata["name"].startswith(place.prefix) or metadata.get("namespace") == place.namespace)
+    return bool(metadata["name"].startswith(sandbox.prefix) or metadata.get("namespace") == sandbox.namespace)
 
 
 def test_cluster_accepts_its_own_export_in_a_dry_run(api: HttpApi) -> None:
@@ -237,52 +246,52 @@ def test_cluster_accepts_its_own_export_in_a_dry_run(api: HttpApi) -> None:
 _SAMPLE = frozenset({"docfast", "postgres"})
 
 
-def _copy_workload(exported: Exported, place: Sandbox) -> list[tuple[Resource, Object]]:
+def _copy_workload(exported: Exported, sandbox: Sandbox) -> list[tuple[Resource, Object]]:
     """Return scaled-down copies of the sample workload's objects in the test's namespace."""
     copies: list[tuple[Resource, Object]] = []
     for kind, obj in exported.manifests:
         metadata = obj["metadata"]
         if metadata.get("namespace") not in _SAMPLE or metadata["name"] in {"default", "main-db-replication"}:
             continue
-        copy = {**obj, "metadata": {**metadata, "namespace": place.namespace}}
+        copy = {**obj, "metadata": {**metadata, "namespace": sandbox.namespace}}
         if kind.plural in {"clusters", "poolers"}:
             copy["spec"] = {**obj["spec"], "instances": 1}
         if kind.plural == "services":
             copy = without_cluster_ip(copy)
         if kind.plural == "ingresses":
-            rules = [{**rule, "host": f"{place.prefix}.test"} for rule in obj["spec"]["rules"]]
+            rules = [{**rule, "host": f"{sandbox.prefix}.test"} for rule in obj["spec"]["rules"]]
             copy["spec"] = {**{key: value for key, value in obj["spec"].items() if key != "tls"}, "rules": rules}
         copies.append((kind, copy))
     return copies
 
 
 def test_sample_workload_survives_export_delete_and_restore(
-    workload: dict[str, object], api: HttpApi, place: Sandbox
+    workload: dict[str, object], api: HttpApi, sandbox: Sandbox
 ) -> None:
-    everything: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": place.namespace}}]
-    copies = _copy_workload(export(api), place)
+    all_objects: list[Object] = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": sandbox.namespace}}]
+    copies = _copy_workload(export(api), sandbox)
     kinds = {kind.kind for kind, _ in copies}
     assert kinds >= {"Cluster", "Pooler", "Secret", "ConfigMap", "Deployment", "Service", "Ingress", "Template"}
 
     def is_ready() -> bool:
-        path = f"/apis/postgresql.cnpg.io/v1/namespaces/{place.namespace}/clusters/main-db"
+        path = f"/apis/postgresql.cnpg.io/v1/namespaces/{sandbox.namespace}/clusters/main-db"
         return bool(api.get(path).get("status", {}).get("readyInstances") == 1)
 
     try:
-        place.apply(everything)
+        sandbox.apply(all_objects)
         for kind, obj in sorted(
             copies, key=lambda entry: apply_order.assign_phase(entry[0], entry[1], apply_order.OperatorMatcher())
         ):
-            api.apply(kind.object_path(place.namespace, obj["metadata"]["name"]), obj, dry_run=False)
+            api.apply(kind.object_path(sandbox.namespace, obj["metadata"]["name"]), obj, dry_run=False)
         until(is_ready, seconds=200, every=1)
         before = export(api)
-        first = place.files(before)
-        place.clear(everything)
-        assert place.files(export(api)) == {}
+        first = sandbox.files(before)
+        sandbox.clear(all_objects)
+        assert sandbox.files(export(api)) == {}
         _restore(api, before, first)
         until(is_ready, seconds=200, every=1)
-        second = place.files(export(api))
+        second = sandbox.files(export(api))
     finally:
-        place.clear(everything)
-    assert f"objects/namespaces/{place.namespace}/core/secrets/main-db-app.yaml" in first
+        sandbox.clear(all_objects)
+    assert f"objects/namespaces/{sandbox.namespace}/core/secrets/main-db-app.yaml" in first
     _assert_same_files(first, second)

@@ -111,9 +111,9 @@ def test_second_up_is_quick_and_restarts_nothing(lab: Lab, lab_user: LabUser, do
     nodes = [docker_engine.containers.get(node["container"]) for node in lab["nodes"]]
     before = [(container.id, container.attrs["State"]["StartedAt"]) for container in nodes]
     started = time.monotonic()
-    again = lab_user.run("up", "--json", name=lab["name"]).json()
+    second_status = lab_user.run("up", "--json", name=lab["name"]).json()
     assert time.monotonic() - started < 90
     for container in nodes:
         container.reload()
     assert [(container.id, container.attrs["State"]["StartedAt"]) for container in nodes] == before
-    assert again["nodes"] == lab["nodes"]
+    assert second_status["nodes"] == lab["nodes"]

@@ -45,7 +45,7 @@ PAGE = "drkit lab provider test"
 
 
 @pytest.fixture(scope="module")
-def small(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict[str, Any]]:
+def private_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict[str, Any]]:
     """Start a separate lab, because other tests use the shared load balancer and DNS server."""
     name = f"{lab_user.prefix}-provider"
     lab: dict[str, Any] = lab_user.run("up", "--servers", "1", "--agents", "1", "--json", name=name).json()
@@ -54,31 +54,35 @@ def small(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict[str, 
 
 
 @pytest.fixture
-def topology(small: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return extra_nodes.require_lab(docker_engine, small["name"])
+def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
+    return extra_nodes.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
-def site(small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient) -> str:
+def site(private_lab: dict[str, Any], topology: LabTopology, docker_engine: DockerClient) -> str:
     """Add a DNS record as ``lab up --workload`` does, and return its name."""
-    hostname = f"shop.{small['dns']['zone']}"
+    hostname = f"shop.{private_lab['dns']['zone']}"
     dns = docker_engine.containers.get(topology.first(ContainerRole.DNS).name)
     now = traffic_routing.read_dns(dns)
-    traffic_routing.update_dns(dns, type(now)({**now.records, hostname: [small["load_balancer"]["address"]]}))
-    until(lambda: resolve_name(small, hostname) == small["load_balancer"]["address"])
+    traffic_routing.update_dns(dns, type(now)({**now.records, hostname: [private_lab["load_balancer"]["address"]]}))
+    until(lambda: resolve_name(private_lab, hostname) == private_lab["load_balancer"]["address"])
     return hostname
 
 
-def public_key(small: dict[str, Any]) -> str:
-    return Path(small["ssh"]["key"]).with_suffix(".pub").read_text()
+def public_key(private_lab: dict[str, Any]) -> str:
+    return Path(private_lab["ssh"]["key"]).with_suffix(".pub").read_text()
 
 
 @contextmanager
-def connect_server(small: dict[str, Any], server: ProvisionedServer, tmp_path: Path) -> Iterator[tuple[SshNode, Path]]:
+def connect_server(
+    private_lab: dict[str, Any], server: ProvisionedServer, tmp_path: Path
+) -> Iterator[tuple[SshNode, Path]]:
     """Connect to a server, trusting only the host key that the provider reports."""
     pins = tmp_path / f"known_hosts-{server.name}"
     pins.write_text(server.known_hosts())
-    node = SshNode(server.name, server.address, SshConfig(user="root", key=Path(small["ssh"]["key"]), known_hosts=pins))
+    node = SshNode(
+        server.name, server.address, SshConfig(user="root", key=Path(private_lab["ssh"]["key"]), known_hosts=pins)
+    )
     try:
         yield node, pins
     finally:
@@ -97,13 +101,13 @@ def serve_page(node: SshNode) -> None:
     shell(node, "systemd-run --unit=page python3 -m http.server 80 --directory /srv/page")
 
 
-def lab_target(**more: Any) -> Target:
-    return Target.model_validate({"provider": "lab", "servers": ["server-1"], "agents": ["agent-1"], **more})
+def lab_target(**overrides: Any) -> Target:
+    return Target.model_validate({"provider": "lab", "servers": ["server-1"], "agents": ["agent-1"], **overrides})
 
 
-def desired_resources(small: dict[str, Any], target: Target, *, replace: bool = False) -> DesiredResources:
-    nodes = [{"name": node["name"], "labels": {}, "addresses": []} for node in small["nodes"]]
-    keys = [public_key(small)]
+def desired_resources(private_lab: dict[str, Any], target: Target, *, replace: bool = False) -> DesiredResources:
+    nodes = [{"name": node["name"], "labels": {}, "addresses": []} for node in private_lab["nodes"]]
+    keys = [public_key(private_lab)]
     return plan_resources({"nodes": nodes}, target, RESTORE, keys, section="clusters.lab", replace=replace)
 
 
@@ -112,10 +116,10 @@ class TestLab(ProviderSuite):
 
     @pytest.fixture
     def provider(
-        self, small: dict[str, Any], docker_engine: DockerClient, topology: LabTopology
+        self, private_lab: dict[str, Any], docker_engine: DockerClient, topology: LabTopology
     ) -> Iterator[LabProvider]:
         """Yield the provider. Afterwards destroy its resources and power the original nodes on again."""
-        lab_provider = LabProvider(docker_engine, small["name"], RecordingReporter())
+        lab_provider = LabProvider(docker_engine, private_lab["name"], RecordingReporter())
         yield lab_provider
         lab_provider.destroy(RESTORE)
         for node in topology.nodes:
@@ -124,9 +128,9 @@ class TestLab(ProviderSuite):
             extra_nodes.wait_for_ssh(container, extra_nodes.container_address(container, topology))
 
     @pytest.fixture
-    def wanted(self, small: dict[str, Any]) -> DesiredResources:
+    def desired(self, private_lab: dict[str, Any]) -> DesiredResources:
         """Request only one machine, because each takes seconds to boot."""
-        return desired_resources(small, lab_target(servers=[], agents=["agent-1"]))
+        return desired_resources(private_lab, lab_target(servers=[], agents=["agent-1"]))
 
     @pytest.fixture
     def name(self, site: str) -> str:
@@ -134,24 +138,24 @@ class TestLab(ProviderSuite):
 
 
 def test_new_lab_machine_gets_traffic_and_destroy_leaves_no_trace(
-    small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient, tmp_path: Path, site: str
+    private_lab: dict[str, Any], topology: LabTopology, docker_engine: DockerClient, tmp_path: Path, site: str
 ) -> None:
-    provider = LabProvider(docker_engine, small["name"], RecordingReporter())
+    provider = LabProvider(docker_engine, private_lab["name"], RecordingReporter())
     before = lab_inventory(docker_engine, topology)
-    desired = desired_resources(small, lab_target(servers=[], agents=["agent-1"]))
+    desired = desired_resources(private_lab, lab_target(servers=[], agents=["agent-1"]))
     try:
-        provision_and_check(provider, desired, small, tmp_path, site)
+        provision_and_check(provider, desired, private_lab, tmp_path, site)
     finally:
         provider.destroy(RESTORE)
     assert lab_inventory(docker_engine, topology) == before
-    until(lambda: resolve_name(small, site) == small["load_balancer"]["address"])
+    until(lambda: resolve_name(private_lab, site) == private_lab["load_balancer"]["address"])
 
 
 def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
-    small: dict[str, Any], topology: LabTopology, docker_engine: DockerClient
+    private_lab: dict[str, Any], topology: LabTopology, docker_engine: DockerClient
 ) -> None:
-    provider = LabProvider(docker_engine, small["name"], RecordingReporter())
-    desired = desired_resources(small, lab_target(servers=[], agents=["agent-1"]), replace=True)
+    provider = LabProvider(docker_engine, private_lab["name"], RecordingReporter())
+    desired = desired_resources(private_lab, lab_target(servers=[], agents=["agent-1"]), replace=True)
     before = lab_inventory(docker_engine, topology)
     old = extra_nodes.find_member(docker_engine, topology, "agent-1")
     assert old is not None
@@ -170,7 +174,7 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
 
 
 def provision_and_check(
-    provider: Provider, desired: DesiredResources, small: dict[str, Any], tmp_path: Path, name: str
+    provider: Provider, desired: DesiredResources, private_lab: dict[str, Any], tmp_path: Path, name: str
 ) -> dict[str, ProvisionedServer]:
     """Provision servers, and assert that SSH, the load balancer and DNS all reach them."""
     provider.check(desired)
@@ -178,7 +182,7 @@ def provision_and_check(
     servers = {server.node_name: provider.ensure_server(desired, server.name) for server in desired.servers}
     for old_name, server in list(servers.items()):
         until(partial(containers.is_listening, server.address, 22, b"SSH-"))
-        with connect_server(small, server, tmp_path) as (node, pins):
+        with connect_server(private_lab, server, tmp_path) as (node, pins):
             assert is_fresh(node)
 
             def trust(server: ProvisionedServer, node: SshNode = node, pins: Path = pins) -> None:
@@ -194,24 +198,24 @@ def provision_and_check(
         lambda: {target.status for target in provider.target_health(desired) if target.port == 80} == {HEALTHY},
         every=0.3,
     )
-    until(lambda: fetch_page(small).strip() == PAGE, every=0.1)
+    until(lambda: fetch_page(private_lab).strip() == PAGE, every=0.1)
     address = next(iter(servers.values())).address
     before = provider.get_dns_record(name, "A")
     assert before is not None
     assert provider.set_dns_record(desired.restore_id, DnsRecordSet(name, "A", (address,))).before == before
-    until(lambda: resolve_name(small, name) == address)
+    until(lambda: resolve_name(private_lab, name) == address)
     return servers
 
 
 @pytest.fixture
-def cloud(small: dict[str, Any], docker_engine: DockerClient, site: str) -> Iterator[HetznerStandIn]:
+def cloud(private_lab: dict[str, Any], docker_engine: DockerClient, site: str) -> Iterator[HetznerStandIn]:
     """Serve the lab through the Hetzner API stand-in."""
-    with serve_lab_api(docker_engine, small["name"], TOKEN, RecordingReporter()) as api:
+    with serve_lab_api(docker_engine, private_lab["name"], TOKEN, RecordingReporter()) as api:
         yield api
 
 
 def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
-    small: dict[str, Any],
+    private_lab: dict[str, Any],
     topology: LabTopology,
     docker_engine: DockerClient,
     cloud: HetznerStandIn,
@@ -221,14 +225,14 @@ def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
     """Destroy then reverts the load balancer, the DNS record and all containers."""
     before = lab_inventory(docker_engine, topology)
     project = read_project(TOKEN, cloud.endpoint)
-    backed_up = select_cluster_resources(project, [node["name"] for node in small["nodes"]], ())
+    backed_up = select_cluster_resources(project, [node["name"] for node in private_lab["nodes"]], ())
     assert {server["name"] for server in backed_up["servers"]} == {"server-1", "agent-1"}
     settings = {"provider": "hetzner", "servers": ["server-1"], "agents": ["agent-1"], "load_balancer": "balancer"}
     target = Target.model_validate(settings)
-    desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(small)], section="clusters.new")
+    desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(private_lab)], section="clusters.new")
     provider = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), timeout=120, pause=0.2)
     try:
-        servers = provision_and_check(provider, desired, small, tmp_path, site)
+        servers = provision_and_check(provider, desired, private_lab, tmp_path, site)
         assert not any(server.has_bootstrap_key for server in servers.values())
         assert len({server.host_keys for server in servers.values()}) == 2
         assert cloud.project.sync_errors == []
@@ -236,11 +240,11 @@ def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
         provider.destroy(RESTORE)
     cloud.project.close()
     assert lab_inventory(docker_engine, topology) == before
-    until(lambda: resolve_name(small, site) == small["load_balancer"]["address"])
+    until(lambda: resolve_name(private_lab, site) == private_lab["load_balancer"]["address"])
 
 
 def test_additional_load_balancer_gets_its_own_container_and_address(
-    small: dict[str, Any], docker_engine: DockerClient, cloud: HetznerStandIn
+    private_lab: dict[str, Any], docker_engine: DockerClient, cloud: HetznerStandIn
 ) -> None:
     body = {
         "name": "second",
@@ -259,7 +263,7 @@ def test_additional_load_balancer_gets_its_own_container_and_address(
     balancer, actions = client.create("load_balancers", "load_balancer", {**body, "labels": {}})
     client.wait_for_actions(actions)
     address = balancer["public_net"]["ipv4"]["ip"]
-    assert address != small["load_balancer"]["address"]
+    assert address != private_lab["load_balancer"]["address"]
     until(lambda: containers.is_listening(address, 80))
     client.delete(f"/load_balancers/{balancer['id']}")
     until(lambda: not containers.is_listening(address, 80))

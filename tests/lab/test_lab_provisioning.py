@@ -197,7 +197,7 @@ def assert_provisioned(owner: Owner) -> None:
     ]
     suffix = f"-r{naming.short_id(restore)}"
     assert sorted(server["name"] for server in servers) == [f"agent-1{suffix}", f"server-1{suffix}"]
-    assert all("drkit-first-key" not in server["labels"] for server in servers)
+    assert all("drkit-bootstrap-key" not in server["labels"] for server in servers)
     states = containers.container_states(owner.engine, owner.topology.spec.name)
     assert sum(suffix in name for name in states) == 2
     agent = extra_nodes.find_member(owner.engine, owner.topology, f"agent-1{suffix}")

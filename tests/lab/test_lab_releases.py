@@ -150,8 +150,8 @@ def test_pull_of_the_operator_needs_its_manifest(
         serve_failing_program(mirror, release, tmp_path)
     if manifest:
         mirror.add_file("/cnpg.yaml", manifest)
-    chosen = releases.choose_components(docker_engine, locate_lab_files("lab"), REPORTER)
-    assert chosen == releases.WorkloadComponents(operator=None, traefik=releases.TRAEFIK.reference(mirror.address))
+    components = releases.choose_components(docker_engine, locate_lab_files("lab"), REPORTER)
+    assert components == releases.WorkloadComponents(operator=None, traefik=releases.TRAEFIK.reference(mirror.address))
     assert "/cnpg.yaml" in mirror.requests
 
 

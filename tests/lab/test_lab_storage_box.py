@@ -11,7 +11,7 @@ import pytest
 from drkit.lab import docker_engine
 from tests.lab.lab_commands import COLD_START_SECONDS, run_ssh
 from tests.lab.site import BORG, PASSPHRASE, Site
-from tests.lab.test_vault_failures import BULKY
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,10 +50,12 @@ def repository_size(engine: DockerClient, lab: Lab, repository: str) -> int:
 
 
 def test_backup_verify_and_restore_work_with_the_append_only_key(
-    lab: Lab, site: Site, small: str, absent: Callable[..., str]
+    lab: Lab, site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    restored = absent()
-    site.write({"shop": small}, targets={"shop": restored}, url=f"{lab['box']['url']}trip", vault=vault_options(lab))
+    restored = absent_database()
+    site.write(
+        {"shop": small_database}, targets={"shop": restored}, url=f"{lab['box']['url']}trip", vault=vault_options(lab)
+    )
     site.run("check")
     site.run("backup")
     site.run("verify")
@@ -117,8 +119,8 @@ def test_only_the_full_access_key_frees_space(
 
 
 def test_exceeded_quota_exits_3_and_seals_nothing(lab: Lab, site: Site, database: Callable[..., str]) -> None:
-    too_much = BULKY.replace("1, 3000", "1, 6000")
-    site.write({"bulky": database(too_much)}, url=f"{small_quota_url(lab)}full", vault=vault_options(lab))
+    over_quota = LARGE_TABLE_SQL.replace("1, 3000", "1, 6000")
+    site.write({"bulky": database(over_quota)}, url=f"{small_quota_url(lab)}full", vault=vault_options(lab))
     result = site.run("backup", "--json", expect=3)
     assert "quota" in json.dumps(result.json()).lower() or "free space" in json.dumps(result.json()).lower()
     assert site.points() == []

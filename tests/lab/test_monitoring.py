@@ -56,8 +56,8 @@ def _gateway_samples(gateway: str) -> dict[tuple[str, tuple[tuple[str, str], ...
     return samples
 
 
-def test_push_stores_every_sample_and_drops_removed_sources(site: Site, small: str, gateway: str) -> None:
-    site.write({"first": small})
+def test_push_stores_every_sample_and_drops_removed_sources(site: Site, small_database: str, gateway: str) -> None:
+    site.write({"first": small_database})
     site.run("backup")
     site.run("metrics", "--push", gateway)
     pushed = _gateway_samples(gateway)
@@ -66,15 +66,17 @@ def test_push_stores_every_sample_and_drops_removed_sources(site: Site, small: s
     assert {key for key in pushed if pushed[key] != printed[key]} <= {("drkit_collected_timestamp_seconds", ())}
     assert any(("source", "database/first") in labels for _, labels in pushed)
 
-    site.write({"second": small})
+    site.write({"second": small_database})
     site.run("backup")
     site.run("metrics", "--push", gateway)
     sources = {dict(labels).get("source") for _, labels in _gateway_samples(gateway)} - {None}
     assert sources == {"database/second", "globals/second"}
 
 
-def test_scheduler_publishes_metrics_after_each_job(site: Site, small: str, gateway: str) -> None:
-    site.write({"first": small}, vault=NIGHTLY, more=f"metrics: {{push: {gateway!r}, textfile: drkit.prom}}")
+def test_scheduler_publishes_metrics_after_each_job(site: Site, small_database: str, gateway: str) -> None:
+    site.write(
+        {"first": small_database}, vault=NIGHTLY, extra_yaml=f"metrics: {{push: {gateway!r}, textfile: drkit.prom}}"
+    )
     simulate_downtime(site)
     file = site.path / "drkit.prom"
     with running_scheduler(site) as child:
@@ -87,9 +89,9 @@ def test_scheduler_publishes_metrics_after_each_job(site: Site, small: str, gate
     assert parse_metrics(file.read_text(), cluster="shop").keys() == pushed.keys()
 
 
-def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small: str) -> None:
-    more = "metrics: {push: 'http://127.0.0.1:1', textfile: drkit.prom}"
-    site.write({"first": small}, vault=NIGHTLY, more=more)
+def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small_database: str) -> None:
+    extra_yaml = "metrics: {push: 'http://127.0.0.1:1', textfile: drkit.prom}"
+    site.write({"first": small_database}, vault=NIGHTLY, extra_yaml=extra_yaml)
     result = site.run("schedule", "once", BACKUP)
     logs = [json.loads(line) for line in result.err.splitlines()]
     [warning] = [line for line in logs if "metrics" in line["message"]]
@@ -103,10 +105,10 @@ def test_unreachable_gateway_warns_without_failing_the_job(site: Site, small: st
     }
 
 
-def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, small: str, gateway: str) -> None:
+def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, small_database: str, gateway: str) -> None:
     for name, vaults in (("databases-postgres", "[databases]"), ("prune-drkit", "[]")):
         part = f"{{name: {name}, vaults: {vaults}}}"
-        site.write({"first": small}, vault=NIGHTLY, more=f"metrics: {{push: {gateway!r}, part: {part}}}")
+        site.write({"first": small_database}, vault=NIGHTLY, extra_yaml=f"metrics: {{push: {gateway!r}, part: {part}}}")
         site.run("schedule", "once", "prune" if name == "prune-drkit" else BACKUP)
     groups = {frozenset(group["labels"].items()): group for group in query_api(f"{gateway}/api/v1/metrics")}
     common = {("job", "drkit"), ("cluster", "shop")}
@@ -135,9 +137,9 @@ def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> Non
         assert [title for title, query in sorted(queries) if not evaluate(query)] == []
 
 
-@pytest.mark.skipif(standin_build.find_go() is None, reason="no Go on this machine that is new enough")
+@pytest.mark.skipif(standin_build.find_go() is None, reason="requires a recent Go toolchain")
 @pytest.mark.parametrize(
-    ("right", "wrong", "said"),
+    ("original", "replacement", "message"),
     [
         ("", "", ""),
         ('"showLegend"', '"showLegends"', "panels[6].options.legend.showLegend: required field is missing"),
@@ -145,10 +147,10 @@ def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> Non
         ('"type": "table"', '"type": "tabel"', "panels of type tabel are not checked yet"),
     ],
 )
-def test_dashboard_conforms_to_the_grafana_schema(right: str, wrong: str, said: str) -> None:
+def test_dashboard_conforms_to_the_grafana_schema(original: str, replacement: str, message: str) -> None:
     """The corrupted variants show that the validator detects errors."""
     program = standin_build.compile_module(SCHEMA, lambda _: None)["dashboard"]
-    text = DASHBOARD.read_text(encoding="utf-8").replace(right, wrong)
-    read = subprocess.run([program], input=text, capture_output=True, text=True, timeout=60, check=False)
-    assert (read.returncode == 0) is not bool(said), read.stderr
-    assert said in read.stderr
+    text = DASHBOARD.read_text(encoding="utf-8").replace(original, replacement)
+    result = subprocess.run([program], input=text, capture_output=True, text=True, timeout=60, check=False)
+    assert (result.returncode == 0) is not bool(message), result.stderr
+    assert message in result.stderr

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 
 
 @pytest.fixture
-def new() -> Iterator[Plane]:
+def new_cluster() -> Iterator[Plane]:
     with plane() as cluster:
         yield cluster
 
@@ -66,7 +66,7 @@ def claim_spec(size: str) -> dict[str, Any]:
     return {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}, "storageClassName": "a"}
 
 
-def test_immutable_fields_are_named_without_their_values(new: Plane) -> None:
+def test_immutable_fields_are_named_without_their_values(new_cluster: Plane) -> None:
     sets = {"selector": {"matchLabels": {"app": "a"}}, "serviceName": "a", "replicas": 0}
     running = {**pod("hidden-1"), "spec": {**pod("hidden-1")["spec"], "restartPolicy": "Always"}}
     old = [
@@ -86,11 +86,11 @@ def test_immutable_fields_are_named_without_their_values(new: Plane) -> None:
         namespaced_object("v1", "pods", "Pod", "pod", spec=pod("hidden-2")["spec"]),
         namespaced_object("v1", "configmaps", "ConfigMap", "other", data={"a": "b"}),
     ]
-    restore_objects(new, SHOP, *old)
-    assert restore_objects(new, SHOP, *old).replaced == ()
-    with pytest.raises(RestoreFailed) as caught:
-        restore_objects(new, SHOP, *desired)
-    message = caught.value.message
+    restore_objects(new_cluster, SHOP, *old)
+    assert restore_objects(new_cluster, SHOP, *old).replaced == ()
+    with pytest.raises(RestoreFailed) as excinfo:
+        restore_objects(new_cluster, SHOP, *desired)
+    message = excinfo.value.message
     for name, field in [
         ("Job shop/job", "spec.template.spec.containers[name=main].env[name=PASSWORD].value"),
         ("StatefulSet shop/set", "spec.serviceName"),
@@ -100,16 +100,16 @@ def test_immutable_fields_are_named_without_their_values(new: Plane) -> None:
     ]:
         assert any(name in line and field in line for line in message.splitlines()), (name, message)
     assert "hidden" not in message
-    assert new.api.get("/api/v1/namespaces/shop/configmaps/other")["data"] == {"a": "b"}
+    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/other")["data"] == {"a": "b"}
 
 
-def test_immutable_objects_without_state_are_recreated(new: Plane) -> None:
+def test_immutable_objects_without_state_are_recreated(new_cluster: Plane) -> None:
 
     def objects(role: str, value: int, text: str) -> list[tuple[Resource, Object]]:
-        rights = "rbac.authorization.k8s.io"
-        ref = {"apiGroup": rights, "kind": "ClusterRole", "name": role}
+        rbac = "rbac.authorization.k8s.io"
+        ref = {"apiGroup": rbac, "kind": "ClusterRole", "name": role}
         return [
-            namespaced_object(f"{rights}/v1", "rolebindings", "RoleBinding", "a", roleRef=ref),
+            namespaced_object(f"{rbac}/v1", "rolebindings", "RoleBinding", "a", roleRef=ref),
             cluster_object(
                 "storage.k8s.io/v1", "storageclasses", "StorageClass", "a", provisioner=f"example.com/{role}"
             ),
@@ -118,8 +118,8 @@ def test_immutable_objects_without_state_are_recreated(new: Plane) -> None:
             namespaced_object("v1", "secrets", "Secret", "fixed", immutable=True, stringData={"a": text}),
         ]
 
-    restore_objects(new, SHOP, *objects("view", 1, "old"))
-    result = restore_objects(new, SHOP, *objects("edit", 2, "new"))
+    restore_objects(new_cluster, SHOP, *objects("view", 1, "old"))
+    result = restore_objects(new_cluster, SHOP, *objects("edit", 2, "new"))
     assert {note.name for note in result.replaced} == {
         "RoleBinding shop/a",
         "StorageClass a",
@@ -127,29 +127,31 @@ def test_immutable_objects_without_state_are_recreated(new: Plane) -> None:
         "ConfigMap shop/fixed",
         "Secret shop/fixed",
     }
-    assert new.api.get("/api/v1/namespaces/shop/configmaps/fixed")["data"] == {"a": "new"}
-    assert new.api.get("/apis/scheduling.k8s.io/v1/priorityclasses/a")["value"] == 2
+    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/fixed")["data"] == {"a": "new"}
+    assert new_cluster.api.get("/apis/scheduling.k8s.io/v1/priorityclasses/a")["value"] == 2
 
 
-def test_fields_of_other_managers_are_taken_over_and_reported(new: Plane) -> None:
-    new.make(
+def test_fields_of_other_managers_are_taken_over_and_reported(new_cluster: Plane) -> None:
+    new_cluster.make(
         [NAMESPACE, namespaced_object("v1", "configmaps", "ConfigMap", "a", data={"a": "theirs", "b": "b"})[1]],
         "gitops",
     )
-    result = restore_objects(new, namespaced_object("v1", "configmaps", "ConfigMap", "a", data={"a": "ours", "b": "b"}))
-    assert [(note.name, note.why) for note in result.taken_over] == [("ConfigMap shop/a", "gitops: .data.a")]
-    assert new.api.get("/api/v1/namespaces/shop/configmaps/a")["data"]["a"] == "ours"
+    result = restore_objects(
+        new_cluster, namespaced_object("v1", "configmaps", "ConfigMap", "a", data={"a": "ours", "b": "b"})
+    )
+    assert [(note.name, note.reason) for note in result.taken_over] == [("ConfigMap shop/a", "gitops: .data.a")]
+    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/a")["data"]["a"] == "ours"
 
 
-def test_cluster_managed_objects_are_reported_and_left_unchanged(new: Plane) -> None:
+def test_cluster_managed_objects_are_reported_and_left_unchanged(new_cluster: Plane) -> None:
     deployed = namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "new"})[1]
-    new.make([NAMESPACE, deployed], "deploy@server-1")
-    rights = "rbac.authorization.k8s.io/v1"
+    new_cluster.make([NAMESPACE, deployed], "deploy@server-1")
+    rbac = "rbac.authorization.k8s.io/v1"
     view = cluster_object(
-        rights, "clusterroles", "ClusterRole", "view", rules=[{"verbs": ["get"], "nonResourceURLs": ["/x"]}]
+        rbac, "clusterroles", "ClusterRole", "view", rules=[{"verbs": ["get"], "nonResourceURLs": ["/x"]}]
     )
     binding: tuple[Resource, Object] = cluster_object(
-        rights,
+        rbac,
         "clusterrolebindings",
         "ClusterRoleBinding",
         "system:basic-user",
@@ -157,21 +159,24 @@ def test_cluster_managed_objects_are_reported_and_left_unchanged(new: Plane) -> 
         subjects=[],
     )
     binding[1]["metadata"]["annotations"] = {"rbac.authorization.kubernetes.io/autoupdate": "false"}
-    before = new.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"]
+    before = new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"]
     result = restore_objects(
-        new, view, binding, namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "old"})
+        new_cluster,
+        view,
+        binding,
+        namespaced_object("v1", "configmaps", "ConfigMap", "coredns", data={"version": "old"}),
     )
-    assert {(note.name, note.why) for note in result.left} == {
+    assert {(note.name, note.reason) for note in result.skipped} == {
         ("ClusterRole view", "managed by the API server"),
         ("ConfigMap shop/coredns", "managed by k3s"),
     }
-    assert new.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"] == before
-    assert new.api.get("/api/v1/namespaces/shop/configmaps/coredns")["data"] == {"version": "new"}
-    restored = new.api.get("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:basic-user")
+    assert new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterroles/view")["rules"] == before
+    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/coredns")["data"] == {"version": "new"}
+    restored = new_cluster.api.get("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/system:basic-user")
     assert "subjects" not in restored  # the user disabled autoupdate for this binding
 
 
-def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> None:
+def test_rejected_objects_are_named_and_a_second_run_continues(new_cluster: Plane) -> None:
     """All other objects are applied, webhooks included."""
     webhook = {
         "name": "a.example.com",
@@ -187,7 +192,7 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> No
         "hooks",
         webhooks=[webhook],
     )
-    good = [SHOP, namespaced_object("v1", "configmaps", "ConfigMap", "good", data={"a": "b"}), hooks]
+    valid = [SHOP, namespaced_object("v1", "configmaps", "ConfigMap", "good", data={"a": "b"}), hooks]
     bad = [
         namespaced_object("v1", "configmaps", "ConfigMap", "Bad_Name", data={}),
         namespaced_object("v1", "configmaps", "ConfigMap", "large", data={"a": "x" * 1_100_000}),
@@ -195,9 +200,9 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> No
         namespaced_object("example.com/v1", "things", "Thing", "thing"),
         (CONFIG_MAPS, {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "nowhere"}}),
     ]
-    with pytest.raises(RestoreFailed) as caught:
-        restore_objects(new, *good, *bad)
-    message = caught.value.message
+    with pytest.raises(RestoreFailed) as excinfo:
+        restore_objects(new_cluster, *valid, *bad)
+    message = excinfo.value.message
     assert message.startswith("5 of 8 objects")
     for fragments in [
         ("ConfigMap shop/Bad_Name", "metadata.name"),
@@ -206,15 +211,18 @@ def test_rejected_objects_are_named_and_a_second_run_continues(new: Plane) -> No
         ("Thing shop/thing", "does not know things of example.com/v1"),
         ("ConfigMap nowhere/a", "namespace nowhere not found"),
     ]:
-        assert any(all(word in line for word in fragments) for line in message.splitlines()), (fragments, message)
-    result = restore_objects(new, *good)
+        assert any(all(fragment in line for fragment in fragments) for line in message.splitlines()), (
+            fragments,
+            message,
+        )
+    result = restore_objects(new_cluster, *valid)
     assert (result.applied, result.equal) == (0, 3)
 
 
 CONFIG_MAPS = resource("v1", "configmaps", "ConfigMap")
 
 
-def test_transform_can_change_or_omit_objects(new: Plane) -> None:
+def test_transform_can_change_or_omit_objects(new_cluster: Plane) -> None:
 
     def transform(obj: Object) -> Object | None:
         if obj["kind"] == "Secret":
@@ -222,12 +230,12 @@ def test_transform_can_change_or_omit_objects(new: Plane) -> None:
         return {**obj, "data": {"held": "yes"}} if obj["kind"] == "ConfigMap" else obj
 
     result = restore_objects(
-        new,
+        new_cluster,
         SHOP,
         namespaced_object("v1", "configmaps", "ConfigMap", "a", data={"held": "no"}),
         namespaced_object("v1", "secrets", "Secret", "b", stringData={"a": "b"}),
         transform=transform,
     )
-    assert (result.applied, result.left_out) == (2, 1)
-    assert new.api.get("/api/v1/namespaces/shop/configmaps/a")["data"] == {"held": "yes"}
-    assert new.objects("/api/v1/namespaces/shop/secrets") == []
+    assert (result.applied, result.excluded) == (2, 1)
+    assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/a")["data"] == {"held": "yes"}
+    assert new_cluster.objects("/api/v1/namespaces/shop/secrets") == []

@@ -56,88 +56,126 @@ def await_field(cluster: Plane, path: str, field: str, value: Any) -> None:
     until(lambda: fields.at(cluster.api.get(path), *field.split(".")) == value, seconds=90, every=0.2)
 
 
-def add_workloads(old: Plane) -> None:
-    twice = {
+def add_workloads(old_cluster: Plane) -> None:
+    duplicates = {
         **CONTAINER,
         "env": [{"name": "A", "value": value} for value in "12"],
         "ports": [{"containerPort": 80}] * 2,
     }
-    web = create(old, DEPLOYMENTS, "twice", spec=deployment("twice", containers=[twice], imagePullSecrets=[{}, {}]))
-    create(old, f"{SHOP}/configmaps", "of-deployment", owned_by(web), data={"a": "b"})
-    create(old, f"{SHOP}/configmaps", "many-keys", data={f"key-{number:070}": "x" for number in range(12_000)})
-    create(old, f"{SHOP}/pods", "root", spec={"containers": [CONTAINER]})
+    web = create(
+        old_cluster, DEPLOYMENTS, "twice", spec=deployment("twice", containers=[duplicates], imagePullSecrets=[{}, {}])
+    )
+    create(old_cluster, f"{SHOP}/configmaps", "of-deployment", owned_by(web), data={"a": "b"})
+    create(old_cluster, f"{SHOP}/configmaps", "many-keys", data={f"key-{number:070}": "x" for number in range(12_000)})
+    create(old_cluster, f"{SHOP}/pods", "root", spec={"containers": [CONTAINER]})
     classes = "/apis/scheduling.k8s.io/v1/priorityclasses"
-    create(old, classes, "removed", value=5)
+    create(old_cluster, classes, "removed", value=5)
     account = {"annotations": {"kubernetes.io/service-account.name": "default"}}
-    create(old, f"{SHOP}/secrets", "token", account, type="kubernetes.io/service-account-token", data={"own": "YQ=="})
-    until(lambda: "token" in old.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
-    create(old, f"{SHOP}/pods", "urgent", spec={"containers": [CONTAINER], "priorityClassName": "removed"})
-    old.api.delete(f"{classes}/removed")
-    old.api.patch(ADMINS, {"subjects": [*old.api.get(ADMINS)["subjects"], {"kind": "User", "name": "ada"}]})
-    create(old, f"{SHOP}/configmaps", "leaving", {"finalizers": ["example.com/wait"]})
-    old.api.delete(f"{SHOP}/configmaps/leaving")
+    create(
+        old_cluster,
+        f"{SHOP}/secrets",
+        "token",
+        account,
+        type="kubernetes.io/service-account-token",
+        data={"own": "YQ=="},
+    )
+    until(lambda: "token" in old_cluster.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
+    create(old_cluster, f"{SHOP}/pods", "urgent", spec={"containers": [CONTAINER], "priorityClassName": "removed"})
+    old_cluster.api.delete(f"{classes}/removed")
+    old_cluster.api.patch(
+        ADMINS, {"subjects": [*old_cluster.api.get(ADMINS)["subjects"], {"kind": "User", "name": "ada"}]}
+    )
+    create(old_cluster, f"{SHOP}/configmaps", "leaving", {"finalizers": ["example.com/wait"]})
+    old_cluster.api.delete(f"{SHOP}/configmaps/leaving")
 
 
-def add_addresses(old: Plane) -> None:
-    create(old, SERVICES, "chosen", spec={"clusterIP": "10.43.0.53", "ports": PORTS})
-    taken = {"clusterIP": "10.43.0.54", "ports": [{"port": 80, "nodePort": 30001}], "healthCheckNodePort": 30002}
-    create(old, SERVICES, "taken", spec={"type": "LoadBalancer", "externalTrafficPolicy": "Local", **taken})
-    create(old, SERVICES, "assigned", spec={"type": "NodePort", "ports": PORTS})
+def add_addresses(old_cluster: Plane) -> None:
+    create(old_cluster, SERVICES, "chosen", spec={"clusterIP": "10.43.0.53", "ports": PORTS})
+    fixed_addresses = {
+        "clusterIP": "10.43.0.54",
+        "ports": [{"port": 80, "nodePort": 30001}],
+        "healthCheckNodePort": 30002,
+    }
+    create(
+        old_cluster,
+        SERVICES,
+        "taken",
+        spec={"type": "LoadBalancer", "externalTrafficPolicy": "Local", **fixed_addresses},
+    )
+    create(old_cluster, SERVICES, "assigned", spec={"type": "NodePort", "ports": PORTS})
     label = {"labels": {"endpoints.kubernetes.io/managed-by": "endpoint-controller"}}
-    create(old, f"{SHOP}/endpoints", "chosen", label, subsets=[{"addresses": [{"ip": "192.0.2.7"}], "ports": PORTS}])
+    create(
+        old_cluster,
+        f"{SHOP}/endpoints",
+        "chosen",
+        label,
+        subsets=[{"addresses": [{"ip": "192.0.2.7"}], "ports": PORTS}],
+    )
     backend = {"defaultBackend": {"service": {"name": "chosen", "port": {"number": 80}}}}
-    create(old, INGRESSES, "classless", spec=backend)
-    create(old, INGRESSES, "two-classes", {"annotations": {"kubernetes.io/ingress.class": "a"}}, spec=backend)
-    old.api.patch(f"{INGRESSES}/two-classes", {"spec": {"ingressClassName": "b"}})
+    create(old_cluster, INGRESSES, "classless", spec=backend)
+    create(old_cluster, INGRESSES, "two-classes", {"annotations": {"kubernetes.io/ingress.class": "a"}}, spec=backend)
+    old_cluster.api.patch(f"{INGRESSES}/two-classes", {"spec": {"ingressClassName": "b"}})
 
 
-def add_custom_resources(old: Plane) -> Object:
+def add_custom_resources(old_cluster: Plane) -> Object:
     version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": ANY_OBJECT}}
     with_status = {**version, "subresources": {"status": {}}}
     for kind, served in (("License", with_status), ("Note", version), ("Relic", version)):
         plural = f"{kind.lower()}s"
         spec = {"group": "example.com", "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
-        create(old, DEFINITIONS, f"{plural}.example.com", spec={**spec, "versions": [served]})
-        old.kubectl("wait", "--for=condition=Established", f"crd/{plural}.example.com")
+        create(old_cluster, DEFINITIONS, f"{plural}.example.com", spec={**spec, "versions": [served]})
+        old_cluster.kubectl("wait", "--for=condition=Established", f"crd/{plural}.example.com")
         create(
-            old, f"{CUSTOM}/{plural}", "a", apiVersion="example.com/v1", kind=kind, spec={"a": None}, status={"id": 7}
+            old_cluster,
+            f"{CUSTOM}/{plural}",
+            "a",
+            apiVersion="example.com/v1",
+            kind=kind,
+            spec={"a": None},
+            status={"id": 7},
         )
-    owner = old.api.patch(f"{CUSTOM}/licenses/a/status", {"status": {"id": 8}})
-    create(old, DEPLOYMENTS, "of-operator", owned_by(owner), spec=deployment("of-operator"))
+    owner = old_cluster.api.patch(f"{CUSTOM}/licenses/a/status", {"status": {"id": 8}})
+    create(old_cluster, DEPLOYMENTS, "of-operator", owned_by(owner), spec=deployment("of-operator"))
     stricter = {**with_status, "schema": {"openAPIV3Schema": {**ANY_OBJECT, "required": ["seats"]}}}
-    old.api.patch(f"{DEFINITIONS}/licenses.example.com", {"spec": {"versions": [stricter]}})
+    old_cluster.api.patch(f"{DEFINITIONS}/licenses.example.com", {"spec": {"versions": [stricter]}})
     webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": "https://127.0.0.1:1"}}
     versions = [version, {**version, "name": "v2", "storage": False}]
     conversion = {"strategy": "Webhook", "webhook": webhook}
-    old.api.patch(f"{DEFINITIONS}/relics.example.com", {"spec": {"versions": versions, "conversion": conversion}})
+    old_cluster.api.patch(
+        f"{DEFINITIONS}/relics.example.com", {"spec": {"versions": versions, "conversion": conversion}}
+    )
     return owner
 
 
-def add_volume(old: Plane, name: str, claim: str, metadata: Object | None = None) -> None:
+def add_volume(old_cluster: Plane, name: str, claim: str, metadata: Object | None = None) -> None:
     size, modes = {"storage": "5Gi"}, {"accessModes": ["ReadWriteOnce"]}
     provisioned = {"annotations": {"pv.kubernetes.io/provisioned-by": "csi.hetzner.cloud"}}
     source = {"driver": "csi.hetzner.cloud", "volumeHandle": name}
-    create(old, VOLUMES, name, provisioned, spec={**modes, "capacity": size, "csi": source})
-    create(old, CLAIMS, claim, metadata, spec={**modes, "resources": {"requests": size}, "volumeName": name})
-    await_field(old, f"{CLAIMS}/{claim}", "status.phase", "Bound")
+    create(old_cluster, VOLUMES, name, provisioned, spec={**modes, "capacity": size, "csi": source})
+    create(old_cluster, CLAIMS, claim, metadata, spec={**modes, "resources": {"requests": size}, "volumeName": name})
+    await_field(old_cluster, f"{CLAIMS}/{claim}", "status.phase", "Bound")
 
 
-def add_younger_rules(old: Plane) -> None:
-    old.api.patch(SHOP, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
-    create(old, f"{SHOP}/resourcequotas", "small", spec={"hard": {"count/deployments.apps": "1", "services": "1"}})
+def add_later_policies(old_cluster: Plane) -> None:
+    old_cluster.api.patch(SHOP, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
+    create(
+        old_cluster, f"{SHOP}/resourcequotas", "small", spec={"hard": {"count/deployments.apps": "1", "services": "1"}}
+    )
     limits = [{"type": "PersistentVolumeClaim", "max": {"storage": "1Gi"}}, {"type": "Container", "max": {"cpu": "1"}}]
     for namespace in ("shop", "default"):
-        create(old, f"/api/v1/namespaces/{namespace}/limitranges", "small", spec={"limits": limits})
-    create(old, DEPLOYMENTS.replace("shop", "default"), "defaulted", spec=deployment("defaulted"))
+        create(old_cluster, f"/api/v1/namespaces/{namespace}/limitranges", "small", spec={"limits": limits})
+    create(old_cluster, DEPLOYMENTS.replace("shop", "default"), "defaulted", spec=deployment("defaulted"))
     default = {
         "annotations": {f"{kind}class.kubernetes.io/is-default-class": "true" for kind in ("storage", "ingress")}
     }
-    create(old, "/apis/storage.k8s.io/v1/storageclasses", "new", default, provisioner="example.com/a")
-    create(old, "/apis/networking.k8s.io/v1/ingressclasses", "new", default, spec={"controller": "example.com/a"})
+    create(old_cluster, "/apis/storage.k8s.io/v1/storageclasses", "new", default, provisioner="example.com/a")
+    create(
+        old_cluster, "/apis/networking.k8s.io/v1/ingressclasses", "new", default, spec={"controller": "example.com/a"}
+    )
 
 
 @pytest.fixture(scope="module")
-def old() -> Iterator[Plane]:
+def old_cluster() -> Iterator[Plane]:
     with plane() as cluster:
         create(cluster, "/api/v1/namespaces", "shop")
         until(lambda: cluster.objects(f"{SHOP}/serviceaccounts"), every=0.2)
@@ -148,19 +186,21 @@ def old() -> Iterator[Plane]:
         await_field(cluster, f"{VOLUMES}/released", "status.phase", "Released")
         add_volume(cluster, "current", "photos")
         add_volume(cluster, "owned", "owned", owned_by(add_custom_resources(cluster)))
-        add_younger_rules(cluster)
+        add_later_policies(cluster)
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def sealed(old: Plane) -> Exported:
-    return old.export()
+def exported(old_cluster: Plane) -> Exported:
+    return old_cluster.export()
 
 
 @pytest.fixture(scope="module")
-def new(old: Plane, sealed: Exported) -> Iterator[Plane]:
-    with plane() as cluster, gather(sealed.restorable) as objects:
-        create(cluster, SERVICES.replace("shop", "default"), "first", spec=old.api.get(f"{SERVICES}/taken")["spec"])
+def new_cluster(old_cluster: Plane, exported: Exported) -> Iterator[Plane]:
+    with plane() as cluster, gather(exported.restorable) as objects:
+        create(
+            cluster, SERVICES.replace("shop", "default"), "first", spec=old_cluster.api.get(f"{SERVICES}/taken")["spec"]
+        )
         apply(cluster.api, objects)
         until(lambda: "token" in cluster.api.get(f"{SHOP}/secrets/token")["data"], every=0.2)
         yield cluster
@@ -195,27 +235,29 @@ def new(old: Plane, sealed: Exported) -> Iterator[Plane]:
         (f"{CLAIMS}/owned", "status.phase"),
     ],
 )
-def test_field_comes_back(old: Plane, new: Plane, path: str, field: str) -> None:
-    expected = fields.at(old.api.get(path), *field.split("."))
+def test_field_is_restored(old_cluster: Plane, new_cluster: Plane, path: str, field: str) -> None:
+    expected = fields.at(old_cluster.api.get(path), *field.split("."))
     assert expected
-    await_field(new, path, field, expected)
+    await_field(new_cluster, path, field, expected)
 
 
-def test_token_is_issued_by_the_new_cluster(old: Plane, new: Plane) -> None:
-    assert len({cluster.api.get(f"{SHOP}/secrets/token")["data"]["token"] for cluster in (old, new)}) == 2
+def test_token_is_issued_by_the_new_cluster(old_cluster: Plane, new_cluster: Plane) -> None:
+    assert (
+        len({cluster.api.get(f"{SHOP}/secrets/token")["data"]["token"] for cluster in (old_cluster, new_cluster)}) == 2
+    )
 
 
-def test_pods_of_workloads_get_default_resources(new: Plane) -> None:
+def test_pods_of_workloads_get_default_resources(new_cluster: Plane) -> None:
     pods = "/api/v1/namespaces/default/pods"
-    until(lambda: new.objects(pods), every=0.2)
-    (pod,) = new.objects(pods)
+    until(lambda: new_cluster.objects(pods), every=0.2)
+    (pod,) = new_cluster.objects(pods)
     assert pod["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "1"}
 
 
-def test_comparison_reports_exactly_what_could_not_be_kept(sealed: Exported, new: Plane) -> None:
-    with gather(sealed.restorable) as objects:
-        apply(new.api, objects)  # as --resume does
-        comparison = verify_objects(new.api, objects, sealed.details)
+def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, new_cluster: Plane) -> None:
+    with gather(exported.restorable) as objects:
+        apply(new_cluster.api, objects)  # as --resume does
+        comparison = verify_objects(new_cluster.api, objects, exported.details)
     assert comparison.complete
     assert [name for kind in comparison.kinds for name in kind.omitted] == ["shop/leaving (it was being deleted)"]
     assert {
@@ -226,29 +268,29 @@ def test_comparison_reports_exactly_what_could_not_be_kept(sealed: Exported, new
     }
 
 
-def test_dry_run_does_not_reject_what_a_restore_can_create(sealed: Exported, old: Plane) -> None:
-    assert dry_run_objects(old.api, sealed.manifests).refused == ()
+def test_dry_run_does_not_reject_what_a_restore_can_create(exported: Exported, old_cluster: Plane) -> None:
+    assert dry_run_objects(old_cluster.api, exported.manifests).refused == ()
 
 
-def test_pod_security_is_not_lifted_for_controllers(sealed: Exported, new: Plane) -> None:
-    kind, pod = next(item for item in sealed.restorable if fields.name(item[1]) == "root")
-    namespace = select_objects(sealed.restorable, [parse_selector("manifests/-/Namespace/shop")])
-    late = {**pod, "metadata": {"name": "late", "namespace": "shop"}}
-    with gather([*namespace, (kind, late)]) as objects, pytest.raises(ObjectsRefused, match="violates PodSecurity"):
-        apply(new.api, objects)
-    assert {fields.name(obj) for obj in new.objects(f"{SHOP}/pods")} == {"root", "urgent"}
+def test_pod_security_is_not_lifted_for_controllers(exported: Exported, new_cluster: Plane) -> None:
+    kind, pod = next(item for item in exported.restorable if fields.name(item[1]) == "root")
+    namespace = select_objects(exported.restorable, [parse_selector("manifests/-/Namespace/shop")])
+    late_pod = {**pod, "metadata": {"name": "late", "namespace": "shop"}}
+    with gather([*namespace, (kind, late_pod)]) as objects, pytest.raises(ObjectsRefused, match="violates PodSecurity"):
+        apply(new_cluster.api, objects)
+    assert {fields.name(obj) for obj in new_cluster.objects(f"{SHOP}/pods")} == {"root", "urgent"}
 
 
-def test_bindings_in_a_living_cluster_are_never_changed(sealed: Exported, new: Plane) -> None:
-    await_field(new, f"{CLAIMS}/photos", "status.phase", "Bound")
+def test_bindings_in_a_living_cluster_are_never_changed(exported: Exported, new_cluster: Plane) -> None:
+    await_field(new_cluster, f"{CLAIMS}/photos", "status.phase", "Bound")
 
     def rebind(obj: Object) -> Object:
         if obj["kind"] == "PersistentVolume":
             obj["spec"]["claimRef"]["name"] = "other"
         return restorable.unbind_claim(obj)
 
-    with gather(sealed.restorable) as objects:
+    with gather(exported.restorable) as objects:
         entries = [entry for entry in objects.entries if entry.name in {"current", "photos"}]
-        apply(new.api, replace(objects, entries=entries), rebind, in_use=True)
-    assert new.api.get(f"{VOLUMES}/current")["spec"]["claimRef"]["name"] == "photos"
-    assert new.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"
+        apply(new_cluster.api, replace(objects, entries=entries), rebind, in_use=True)
+    assert new_cluster.api.get(f"{VOLUMES}/current")["spec"]["claimRef"]["name"] == "photos"
+    assert new_cluster.api.get(f"{CLAIMS}/photos")["spec"]["volumeName"] == "current"

@@ -29,7 +29,7 @@ from tests.lab.cronjobs import (
     kustomize_tree,
     patch_cronjob,
     psql,
-    render_tree,
+    render_lab_tree,
     run_drkit,
     suspend_cronjobs,
 )
@@ -133,7 +133,7 @@ def _name_if_owned(job: dict[str, Any]) -> str:
 
 
 @pytest.fixture(scope="module")
-def ready(workload: Lab) -> Iterator[Lab]:
+def prepared_lab(workload: Lab) -> Iterator[Lab]:
     """Prepare the lab with the drkit image, a repository and an additional empty database."""
     import_image(workload)
     psql(workload, f"drop database if exists {DATABASE};\ncreate database {DATABASE};\n")
@@ -146,16 +146,18 @@ def ready(workload: Lab) -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def jobs(
-    ready: Lab, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
+    prepared_lab: Lab, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[BackupCronJob]:
     """Apply the suspended database CronJob, with the fixture parameter as its ``cronjobs`` settings."""
     directory = tmp_path_factory.mktemp("jobs")
     databases = [DATABASE, "docfast", "docfast_staging"]
-    tree = render_tree(ready, directory, database_names=databases, storage="256Mi", **request.param)
-    manifest = suspend_cronjobs(kustomize_tree(ready, tree, directory))
-    box = PausableRepository(ready["nodes"][0]["container"].removesuffix("server-1") + "box", "/home/u1-sub1/k3s-db")
-    with applied(ready, manifest), applied(ready, yaml.safe_dump_all(build_secrets(ready, tree))):
-        yield BackupCronJob(ready, str(directory / "drkit.yaml"), box, manifest)
+    tree = render_lab_tree(prepared_lab, directory, database_names=databases, storage="256Mi", **request.param)
+    manifest = suspend_cronjobs(kustomize_tree(prepared_lab, tree, directory))
+    box = PausableRepository(
+        prepared_lab["nodes"][0]["container"].removesuffix("server-1") + "box", "/home/u1-sub1/k3s-db"
+    )
+    with applied(prepared_lab, manifest), applied(prepared_lab, yaml.safe_dump_all(build_secrets(prepared_lab, tree))):
+        yield BackupCronJob(prepared_lab, str(directory / "drkit.yaml"), box, manifest)
 
 
 WITH_CLAIM = pytest.mark.parametrize("jobs", [{}], indirect=True, ids=["claim"])

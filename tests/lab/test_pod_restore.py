@@ -19,7 +19,7 @@ from tests.contract.memory_vault import MemoryVault
 from tests.contract.streams import stream
 from tests.lab.fake_pod import LocalPod
 from tests.lab.test_round_trip import COMPLEX_SCHEMA
-from tests.lab.test_vault_failures import BULKY
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 from tests.lab.waiting import until
 from tests.unit.builders import source
 
@@ -96,7 +96,7 @@ class PodRestore:
 
 
 @pytest.fixture
-def here(postgres: LabPostgres, lab_directory: Path) -> LocalPod:
+def local_pod(postgres: LabPostgres, lab_directory: Path) -> LocalPod:
     """Return a fake pod that uses the test PostgreSQL server."""
     return LocalPod(postgres, lab_directory / "postgres")
 
@@ -116,11 +116,11 @@ def prepare_restore(kube: LocalPod, database: str, target_name: str) -> PodResto
 
 
 def test_staged_and_in_place_restores_reproduce_the_database(
-    here: LocalPod, database: Callable[..., str], absent: Callable[..., str]
+    local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    rich, odd = database(COMPLEX_SCHEMA), absent("""Größe "a=b" :c %s \\d""")
-    for target_name in (odd, database()):
-        restore = prepare_restore(here, rich, target_name)
+    complex_database, unusual_name = database(COMPLEX_SCHEMA), absent_database("""Größe "a=b" :c %s \\d""")
+    for target_name in (unusual_name, database()):
+        restore = prepare_restore(local_pod, complex_database, target_name)
         target_database.check_database(restore.target_database, must_be_empty=True)
         assert (
             load_and_verify.missing_roles(restore.target_database.destination, restore.entry.details["roles"]) == set()
@@ -132,21 +132,21 @@ def test_staged_and_in_place_restores_reproduce_the_database(
         load_and_verify.rename_database(restore.target_database)
         load_and_verify.rename_database(restore.target_database)
         assert load_and_verify.restore_properties(restore.target_database) == []
-        assert dump_to_vault(here, target_name)[1].details["proof"] == restore.entry.details["proof"]
+        assert dump_to_vault(local_pod, target_name)[1].details["fingerprint"] == restore.entry.details["fingerprint"]
         assert restore.sql(
             target_name, "select count(*) from pg_class where relkind = 'i' and relnamespace > 16000"
-        ) == restore.sql(rich, "select count(*) from pg_class where relkind = 'i' and relnamespace > 16000")
-    until(lambda: not here.find_leftovers())
+        ) == restore.sql(complex_database, "select count(*) from pg_class where relkind = 'i' and relnamespace > 16000")
+    until(lambda: not local_pod.find_leftovers())
 
 
-def test_non_empty_database_is_refused(here: LocalPod, database: Callable[..., str], small: str) -> None:
-    restore = prepare_restore(here, small, database("create table mine ()"))
+def test_non_empty_database_is_refused(local_pod: LocalPod, database: Callable[..., str], small_database: str) -> None:
+    restore = prepare_restore(local_pod, small_database, database("create table mine ()"))
     with pytest.raises(TargetNotEmpty, match="mine"):
         target_database.check_database(restore.target_database, must_be_empty=True)
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "message"),
     [
         ({"versions": {"postgresql": "99.1", "extensions": {}}}, "the dump is from 99"),
         ({"versions": {"postgresql": "13.0", "extensions": {"nowhere": "1"}}}, "is missing the extensions nowhere"),
@@ -155,19 +155,23 @@ def test_non_empty_database_is_refused(here: LocalPod, database: Callable[..., s
     ],
 )
 def test_preflight_refuses_an_unsuitable_server_or_dump_format(
-    here: LocalPod, small: str, absent: Callable[..., str], changed: dict[str, Any], said: str
+    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: dict[str, Any], message: str
 ) -> None:
-    restore = prepare_restore(here, small, absent())
+    restore = prepare_restore(local_pod, small_database, absent_database())
     restore.entry = replace(restore.entry, details={**restore.entry.details, **changed})
-    with pytest.raises(PreflightFailed, match=said):
+    with pytest.raises(PreflightFailed, match=message):
         target_database.check_database(restore.target_database, must_be_empty=True)
 
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_checksum_mismatch_leaves_no_data(
-    here: LocalPod, small: str, database: Callable[..., str], absent: Callable[..., str], in_place: bool
+    local_pod: LocalPod,
+    small_database: str,
+    database: Callable[..., str],
+    absent_database: Callable[..., str],
+    in_place: bool,
 ) -> None:
-    restore = prepare_restore(here, small, database() if in_place else absent())
+    restore = prepare_restore(local_pod, small_database, database() if in_place else absent_database())
     restore.entry = replace(restore.entry, sha256="00" * 32)
     load_and_verify.create_database(restore.target_database)
     with pytest.raises(VerificationFailed, match="does not match its checksum"):
@@ -179,9 +183,13 @@ def test_checksum_mismatch_leaves_no_data(
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_error_includes_the_message_of_pg_restore(
-    here: LocalPod, small: str, database: Callable[..., str], absent: Callable[..., str], in_place: bool
+    local_pod: LocalPod,
+    small_database: str,
+    database: Callable[..., str],
+    absent_database: Callable[..., str],
+    in_place: bool,
 ) -> None:
-    restore = prepare_restore(here, small, database() if in_place else absent())
+    restore = prepare_restore(local_pod, small_database, database() if in_place else absent_database())
     vault = MemoryVault()
     vault.create()
     with stream(b"no dump" * 300_000) as content:
@@ -194,16 +202,16 @@ def test_error_includes_the_message_of_pg_restore(
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
-    here: LocalPod, database: Callable[..., str], absent: Callable[..., str], in_place: bool
+    local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool
 ) -> None:
-    target_name = database() if in_place else absent()
-    restore = prepare_restore(here, database(BULKY), target_name)
+    target_name = database() if in_place else absent_database()
+    restore = prepare_restore(local_pod, database(LARGE_TABLE_SQL), target_name)
     load_and_verify.create_database(restore.target_database)
-    here.cut_after = restore.entry.size // 2
-    with pytest.raises(RestoreFailed, match="the connection was lost") as caught:
+    local_pod.cut_after = restore.entry.size // 2
+    with pytest.raises(RestoreFailed, match="the connection was lost") as excinfo:
         restore.load()
-    assert caught.value.transient
-    until(lambda: not here.find_leftovers())
+    assert excinfo.value.transient
+    until(lambda: not local_pod.find_leftovers())
     until(lambda: not has_sessions(restore))
     if in_place:
         assert restore.sql(target_name, "select to_regclass('public.bulky')") is None
@@ -215,23 +223,25 @@ def test_lost_connection_leaves_no_partial_load_and_can_be_resumed(
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_load_restarts_after_a_failover(
-    here: LocalPod, database: Callable[..., str], absent: Callable[..., str], in_place: bool
+    local_pod: LocalPod, database: Callable[..., str], absent_database: Callable[..., str], in_place: bool
 ) -> None:
-    restore = prepare_restore(here, database(BULKY), database() if in_place else absent()).with_server_class(
-        FailingOverPod
-    )
+    restore = prepare_restore(
+        local_pod, database(LARGE_TABLE_SQL), database() if in_place else absent_database()
+    ).with_server_class(FailingOverPod)
     load_and_verify.create_database(restore.target_database)
-    here.cut_after = restore.entry.size // 2
+    local_pod.cut_after = restore.entry.size // 2
     restore.load()
-    assert here.cuts == 1
+    assert local_pod.cuts == 1
     load_and_verify.verify_database(restore.target_database)
     load_and_verify.rename_database(restore.target_database)
     assert restore.sql(restore.pod.database, "select count(*) from public.bulky") == 3000
 
 
-def test_unverified_database_is_not_published(here: LocalPod, small: str, absent: Callable[..., str]) -> None:
+def test_unverified_database_is_not_published(
+    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str]
+) -> None:
     """After a failover, the new primary may be missing data that was verified on the old one."""
-    restore = prepare_restore(here, small, absent())
+    restore = prepare_restore(local_pod, small_database, absent_database())
     load_and_verify.create_database(restore.target_database)
     restore.load()
     with pytest.raises(VerificationFailed, match="not the one that was verified"):
@@ -242,8 +252,8 @@ def test_unverified_database_is_not_published(here: LocalPod, small: str, absent
     assert restore.sql(restore.pod.database, "select count(*) from public.customer") == 500
 
 
-def test_missing_roles_are_created_and_existing_roles_are_unchanged(here: LocalPod, small: str) -> None:
-    restore = prepare_restore(here, small, "postgres")
+def test_missing_roles_are_created_and_existing_roles_are_unchanged(local_pod: LocalPod, small_database: str) -> None:
+    restore = prepare_restore(local_pod, small_database, "postgres")
     names = ("pod role 'ä' \"x\"", "pod_there")
     new_role, existing_role = map(quote_identifier, names)
     script = (
@@ -274,16 +284,18 @@ def has_sessions(restore: PodRestore) -> bool:
         return any(row[0] in names for row in session.execute("select datname from pg_stat_activity"))
 
 
-def test_database_name_need_not_be_representable_in_its_encoding(here: LocalPod, absent: Callable[..., str]) -> None:
-    source_name, target_name = absent("Œuvre"), absent("Œuvre 2")
+def test_database_name_need_not_be_representable_in_its_encoding(
+    local_pod: LocalPod, absent_database: Callable[..., str]
+) -> None:
+    source_name, target_name = absent_database("Œuvre"), absent_database("Œuvre 2")
     locale = "template template0 lc_collate 'C' lc_ctype 'C'"
-    server = PodDatabase(here, "space", "pod", source_name)
+    server = PodDatabase(local_pod, "space", "pod", source_name)
     with target_database.maintenance_session(server) as session:
         session.execute("create role painter")
         session.execute(f"create database {quote_identifier(source_name)} owner painter encoding 'LATIN1' {locale}")
         session.execute(f"alter database {quote_identifier(source_name)} set work_mem = '7MB'")
     try:
-        restored = prepare_restore(here, source_name, target_name)
+        restored = prepare_restore(local_pod, source_name, target_name)
         load_and_verify.create_database(restored.target_database)
         restored.load()
         load_and_verify.verify_database(restored.target_database)

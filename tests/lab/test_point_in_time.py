@@ -29,8 +29,8 @@ from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, Sour
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.lab import packages
-from drkit.lab import postgres as servers
 from drkit.lab.ports import free_port
+from drkit.lab.postgres import server
 from drkit.points import signing
 from drkit.points.catalog import Catalog
 from drkit.points.wal_archive import WalArchive
@@ -122,11 +122,11 @@ class Shop:
 
 @pytest.fixture
 def shop(
-    site: Site, lab_directory: Path, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+    site: Site, lab_directory: Path, absent_database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Shop]:
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
-    site.write({"shop": "shop"}, targets={"shop": absent("shop_restored")})
+    site.write({"shop": "shop"}, targets={"shop": absent_database("shop_restored")})
     text = site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true")
     site.config.write_text(text.replace("lock_wait: 2", "lock_wait: 100"))
     config = load_config(site.config)
@@ -136,9 +136,9 @@ def shop(
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
         directory.chmod(0o755)
-        server = stack.enter_context(servers.server(directory))
-        (site.path / "from-0.dsn").write_text(server.address("shop"))
-        shop = Shop(site, server, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
+        primary = stack.enter_context(server(directory))
+        (site.path / "from-0.dsn").write_text(primary.address("shop"))
+        shop = Shop(site, primary, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
         shop.sql("create database shop", database="postgres")
         shop.sql("create table notes (id serial primary key, note text)")
         shop.configure("max_slot_wal_keep_size", "1GB")
@@ -166,7 +166,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
         scheduler.kill()
         finish(scheduler)
     shop.crash()
-    assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"]
+    assert site.run("restore", "--to", "spare", "--json").json()["verified"]
     assert shop.restored() == ["good", "bad", "last"]
     assert not list(site.path.glob("state/drkit/recovered/*"))
 
@@ -363,7 +363,7 @@ def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: py
     recovery = PointInTimeRecovery(shop.archive, RestoreRequest())
     points = recovery.recover(Catalog())
     assert not recovery.warnings
-    assert points[0].sources[0].details["proof"]["tables"]["public.notes"]["rows"] == 1
+    assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
 
 
 @pytest.fixture

@@ -31,11 +31,11 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
         report: dict[str, Any] = lab_user.run("rehearse", "--mode", mode, "--json", name=name).json()
     finally:
         lab_user.run("down", name=name)
-    assert report["proofs_equal"] is True
+    assert report["verified"] is True
     assert report["mode"] == mode
     assert report["point"]
     assert {site["health"] for site in report["sites"].values()} == {200}
-    assert all(site["there"] == site["documents"] > 0 for site in report["sites"].values())
+    assert all(site["present"] == site["documents"] > 0 for site in report["sites"].values())
     assert {"network", "server server-1", "balancer", "health", "dns"} <= {step["id"] for step in report["steps"]}
     assert {step["status"] for step in report["steps"]} == {"done"}
     assert "<html" in Path(report["report"]).read_text()[:500]
@@ -49,6 +49,6 @@ def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
         report = lab_user.run("rehearse", "database-lost-to-the-minute", "--json", name=name).json()
     finally:
         lab_user.run("down", name=name)
-    assert report["writes"]["kept"]
+    assert report["writes"]["rpo_met"]
     assert report["writes"]["recovered"] > 0
     assert "exact copy of the recovered server" in str(report["notes"])

@@ -39,7 +39,7 @@ PREFIX = "old"
 
 
 @pytest.fixture(scope="module")
-def sealed() -> Iterator[Exported]:
+def exported() -> Iterator[Exported]:
     """Export a cluster that has an object of every built-in kind."""
     with plane() as old:
         definition = sample_objects.definition(PREFIX)
@@ -50,7 +50,7 @@ def sealed() -> Iterator[Exported]:
 
 
 @pytest.fixture
-def new() -> Iterator[Plane]:
+def new_cluster() -> Iterator[Plane]:
     with plane() as cluster:
         yield cluster
 
@@ -65,31 +65,35 @@ def object_files(exported: Exported) -> dict[str, bytes]:
     return {path: content for path, content in exported.files.items() if path.startswith("objects/")}
 
 
-def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(sealed: Exported, new: Plane) -> None:
-    with load_objects(sealed) as objects:
-        first = apply(new.api, objects)
+def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(
+    exported: Exported, new_cluster: Plane
+) -> None:
+    with load_objects(exported) as objects:
+        first = apply(new_cluster.api, objects)
         assert first.applied > 50
         assert first.replaced == ()
-        reexported = new.export()
-        assert sorted(object_files(reexported)) == sorted(object_files(sealed))
+        reexported = new_cluster.export()
+        assert sorted(object_files(reexported)) == sorted(object_files(exported))
         different = [
-            path for path, content in object_files(sealed).items() if object_files(reexported)[path] != content
+            path for path, content in object_files(exported).items() if object_files(reexported)[path] != content
         ]
         assert different == []
-        second = apply(new.api, objects)
-        comparison = verify_objects(new.api, objects, sealed.details)
+        second = apply(new_cluster.api, objects)
+        comparison = verify_objects(new_cluster.api, objects, exported.details)
     assert comparison.equal
-    assert [kind for kind in comparison.kinds if kind.extra or kind.kept or kind.found != kind.sealed] == []
-    assert sum(kind.sealed for kind in comparison.kinds) == len(object_files(sealed))
+    assert [kind for kind in comparison.kinds if kind.extra or kind.managed or kind.found != kind.expected] == []
+    assert sum(kind.expected for kind in comparison.kinds) == len(object_files(exported))
     assert second.applied == 0
-    assert second.equal == len(object_files(sealed))
+    assert second.equal == len(object_files(exported))
 
 
 @pytest.mark.parametrize("after", [3, 60, 150])
-def test_killed_run_is_completed_by_the_next(sealed: Exported, new: Plane, tmp_path: Path, after: int) -> None:
-    (tmp_path / "archive").write_bytes(sealed.archive)
-    (tmp_path / "details.json").write_text(json.dumps(sealed.details))
-    argv = [sys.executable, "-m", "tests.lab.run_apply_objects", str(new.running.kubeconfig), str(tmp_path)]
+def test_killed_run_is_completed_by_the_next(
+    exported: Exported, new_cluster: Plane, tmp_path: Path, after: int
+) -> None:
+    (tmp_path / "archive").write_bytes(exported.archive)
+    (tmp_path / "details.json").write_text(json.dumps(exported.details))
+    argv = [sys.executable, "-m", "tests.lab.run_apply_objects", str(new_cluster.running.kubeconfig), str(tmp_path)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         for line in child.stdout:
@@ -97,35 +101,35 @@ def test_killed_run_is_completed_by_the_next(sealed: Exported, new: Plane, tmp_p
                 child.send_signal(signal.SIGKILL)
                 break
     assert child.returncode == -signal.SIGKILL
-    with load_objects(sealed) as objects:
-        apply(new.api, objects)
-    assert object_files(new.export()) == object_files(sealed)
+    with load_objects(exported) as objects:
+        apply(new_cluster.api, objects)
+    assert object_files(new_cluster.export()) == object_files(exported)
 
 
-def test_apply_continues_after_an_api_server_crash(sealed: Exported, new: Plane) -> None:
-    died = threading.Event()
+def test_apply_continues_after_an_api_server_crash(exported: Exported, new_cluster: Plane) -> None:
+    crashed = threading.Event()
 
     def crash(done: int, _: int) -> None:
         if done == 100:
-            new.running.stop_api()
-            died.set()
+            new_cluster.running.stop_api()
+            crashed.set()
 
     def restart() -> None:
-        died.wait()
-        new.running.start_api()
+        crashed.wait()
+        new_cluster.running.start_api()
 
-    with load_objects(sealed) as objects:
+    with load_objects(exported) as objects:
         thread = threading.Thread(target=restart)
         thread.start()
         try:
-            apply(new.api, objects, progress=crash)
+            apply(new_cluster.api, objects, progress=crash)
         finally:
-            died.set()
+            crashed.set()
             thread.join()
-    assert object_files(new.export()) == object_files(sealed)
+    assert object_files(new_cluster.export()) == object_files(exported)
 
 
-def test_sample_workload_is_restored_identically(new: Plane) -> None:
+def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
     images = dict.fromkeys((POSTGRES, pod_images.CNPG, pod_images.INGRESS, pod_images.APP), "lab/a:17")
     lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
     with plane() as old:
@@ -146,26 +150,26 @@ def test_sample_workload_is_restored_identically(new: Plane) -> None:
         "Template",
     }
     with load_objects(sample) as objects:
-        apply(new.api, objects)
-        assert verify_objects(new.api, objects, sample.details).equal
-    assert object_files(new.export()) == object_files(sample)
+        apply(new_cluster.api, objects)
+        assert verify_objects(new_cluster.api, objects, sample.details).equal
+    assert object_files(new_cluster.export()) == object_files(sample)
 
 
-def test_verification_names_missing_changed_managed_and_extra_objects(sealed: Exported, new: Plane) -> None:
-    with load_objects(sealed) as objects:
-        apply(new.api, objects)
+def test_verification_names_missing_changed_managed_and_extra_objects(exported: Exported, new_cluster: Plane) -> None:
+    with load_objects(exported) as objects:
+        apply(new_cluster.api, objects)
         namespace = f"{PREFIX}-in"
-        new.kubectl("delete", "-n", namespace, "configmap/configmap", "ingress/ingress")
-        new.kubectl("patch", "-n", namespace, "secret/secret", "-p", '{"data": {"password": "b3RoZXI="}}')
-        new.kubectl("create", "configmap", "-n", namespace, "more")
-        new.kubectl("label", "clusterrole", "view", "more=yes")
-        comparison = verify_objects(new.api, objects, sealed.details)
+        new_cluster.kubectl("delete", "-n", namespace, "configmap/configmap", "ingress/ingress")
+        new_cluster.kubectl("patch", "-n", namespace, "secret/secret", "-p", '{"data": {"password": "b3RoZXI="}}')
+        new_cluster.kubectl("create", "configmap", "-n", namespace, "more")
+        new_cluster.kubectl("label", "clusterrole", "view", "more=yes")
+        comparison = verify_objects(new_cluster.api, objects, exported.details)
         by_kind = {kind.kind: kind for kind in comparison.kinds}
 
         def omit_changed_kinds(obj: Object) -> Object | None:
             return None if obj["kind"] in {"ConfigMap", "Ingress", "Secret"} else obj
 
-        filtered = verify_objects(new.api, objects, sealed.details, omit_changed_kinds)
+        filtered = verify_objects(new_cluster.api, objects, exported.details, omit_changed_kinds)
     assert not comparison.complete
     assert by_kind["core/configmaps"].missing == (f"{namespace}/configmap",)
     assert by_kind["core/configmaps"].extra == (f"{namespace}/more",)
@@ -176,25 +180,25 @@ def test_verification_names_missing_changed_managed_and_extra_objects(sealed: Ex
         for field in change.fields
     ]
     assert changes == [("secret", "data.password", "(secret)")]
-    assert by_kind["rbac.authorization.k8s.io/clusterroles"].kept == ("view",)
+    assert by_kind["rbac.authorization.k8s.io/clusterroles"].managed == ("view",)
     assert sum(len(kind.missing) + len(kind.different) for kind in comparison.kinds) == 3
     assert filtered.equal
-    assert {kind.kind: kind.left_out for kind in filtered.kinds}["networking.k8s.io/ingresses"] == 1
+    assert {kind.kind: kind.excluded for kind in filtered.kinds}["networking.k8s.io/ingresses"] == 1
 
 
-def test_namespace_is_restored_under_another_name(sealed: Exported, new: Plane) -> None:
+def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
     definition = sample_objects.definition(PREFIX)["metadata"]["name"]
-    only = [
+    selectors = [
         parse_selector(f"manifests/{PREFIX}-in"),
         parse_selector(f"manifests/-/CustomResourceDefinition/{definition}"),
     ]
-    chosen = rename_in_objects(select_objects(sealed.restorable, only), {f"{PREFIX}-in": "copy"})
-    with gather(chosen) as objects:
-        result = apply(new.api, objects)
-        assert verify_objects(new.api, objects).equal
-    reexported = new.export()
+    renamed = rename_in_objects(select_objects(exported.restorable, selectors), {f"{PREFIX}-in": "copy"})
+    with gather(renamed) as objects:
+        result = apply(new_cluster.api, objects)
+        assert verify_objects(new_cluster.api, objects).equal
+    reexported = new_cluster.export()
     copied = [path for path in object_files(reexported) if "/namespaces/copy/" in path]
-    assert len(copied) == len([path for path in object_files(sealed) if f"/namespaces/{PREFIX}-in/" in path])
+    assert len(copied) == len([path for path in object_files(exported) if f"/namespaces/{PREFIX}-in/" in path])
     assert not [path for path in object_files(reexported) if f"/namespaces/{PREFIX}-in/" in path]
     # The Namespace and the CustomResourceDefinition are the only cluster-scoped objects.
     assert result.applied + result.equal == len(copied) + 2

@@ -65,8 +65,8 @@ class ResumedRestore:
 
 
 @pytest.fixture(params=["pod", "connection"])
-def met(
-    request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path, small: str
+def resumed_restore(
+    request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path, small_database: str
 ) -> Iterator[ResumedRestore]:
     """Yield a restore whose server is reached inside its pod or by connection string."""
     pod = LocalPod(postgres, lab_directory / "postgres")
@@ -79,72 +79,78 @@ def met(
         )
 
     with ExitStack() as stack:
-        yield ResumedRestore(server, *dump_to_vault(pod, small), stack)
+        yield ResumedRestore(server, *dump_to_vault(pod, small_database), stack)
 
 
 def test_resumed_load_terminates_stale_sessions_in_the_staging_database(
-    met: ResumedRestore, absent: Callable[..., str]
+    resumed_restore: ResumedRestore, absent_database: Callable[..., str]
 ) -> None:
-    name = absent()
-    load_and_verify.create_database(met.target_database(name))
-    old = met.open_stale_session(
+    name = absent_database()
+    load_and_verify.create_database(resumed_restore.target_database(name))
+    old = resumed_restore.open_stale_session(
         staging_name(name), THIS_RESTORE, "begin", "create table public.half ()", "commit", TAKE_LOCK
     )
-    met.load(name)
-    load_and_verify.verify_database(met.target_database(name))
+    resumed_restore.load(name)
+    load_and_verify.verify_database(resumed_restore.target_database(name))
     with pytest.raises(StatementFailed):
         old.execute("select 1")
 
 
 def test_resumed_in_place_load_rolls_back_the_stale_transaction(
-    met: ResumedRestore, database: Callable[..., str]
+    resumed_restore: ResumedRestore, database: Callable[..., str]
 ) -> None:
     name = database()
-    met.open_stale_session(name, THIS_RESTORE, TAKE_LOCK)
-    met.open_stale_session(name, THIS_RESTORE, "begin", "create table public.customer ()")
-    met.load(name)
-    load_and_verify.verify_database(met.target_database(name))
+    resumed_restore.open_stale_session(name, THIS_RESTORE, TAKE_LOCK)
+    resumed_restore.open_stale_session(name, THIS_RESTORE, "begin", "create table public.customer ()")
+    resumed_restore.load(name)
+    load_and_verify.verify_database(resumed_restore.target_database(name))
 
 
-def test_stale_verification_session_does_not_block_the_rename(met: ResumedRestore, absent: Callable[..., str]) -> None:
-    name = absent()
-    load_and_verify.create_database(met.target_database(name))
-    met.load(name)
-    load_and_verify.verify_database(met.target_database(name))
-    met.open_stale_session(staging_name(name), THIS_RESTORE, "begin", "select count(*) from public.customer")
-    load_and_verify.rename_database(met.target_database(name))
-    load_and_verify.verify_database(met.target_database(name))
+def test_stale_verification_session_does_not_block_the_rename(
+    resumed_restore: ResumedRestore, absent_database: Callable[..., str]
+) -> None:
+    name = absent_database()
+    load_and_verify.create_database(resumed_restore.target_database(name))
+    resumed_restore.load(name)
+    load_and_verify.verify_database(resumed_restore.target_database(name))
+    resumed_restore.open_stale_session(
+        staging_name(name), THIS_RESTORE, "begin", "select count(*) from public.customer"
+    )
+    load_and_verify.rename_database(resumed_restore.target_database(name))
+    load_and_verify.verify_database(resumed_restore.target_database(name))
 
 
 def test_sessions_of_another_restore_are_named_and_not_terminated(
-    met: ResumedRestore, absent: Callable[..., str], database: Callable[..., str]
+    resumed_restore: ResumedRestore, absent_database: Callable[..., str], database: Callable[..., str]
 ) -> None:
-    name, existing = absent(), database()
-    load_and_verify.create_database(met.target_database(name))
+    name, existing = absent_database(), database()
+    load_and_verify.create_database(resumed_restore.target_database(name))
     staging = staging_name(name)
     pid = {
-        target: (session := met.open_stale_session(target, OTHER_RESTORE, TAKE_LOCK))
+        target: (session := resumed_restore.open_stale_session(target, OTHER_RESTORE, TAKE_LOCK))
         .execute("select pg_backend_pid()")
         .fetchone()
         for target in (staging, existing)
     }
     for target, locked in ((name, staging), (existing, existing)):
         with pytest.raises(TargetNotEmpty, match="is being restored by another drkit") as refused:
-            met.load(target)
+            resumed_restore.load(target)
         row = pid[locked]
         assert row is not None
         assert f"in {locked} are {row[0]} ({OTHER_RESTORE})" in refused.value.hint
     assert session.execute("select 1").fetchone() == (1,)
-    met.stack.close()
+    resumed_restore.stack.close()
     for target in (name, existing):
-        met.load(target)
-        load_and_verify.verify_database(met.target_database(target))
+        resumed_restore.load(target)
+        load_and_verify.verify_database(resumed_restore.target_database(target))
 
 
-def test_sessions_without_a_restore_id_are_not_terminated(met: ResumedRestore, database: Callable[..., str]) -> None:
+def test_sessions_without_a_restore_id_are_not_terminated(
+    resumed_restore: ResumedRestore, database: Callable[..., str]
+) -> None:
     """A session with the plain application name ``drkit`` may belong to a backup."""
     name = database()
-    other = met.open_stale_session(name, "drkit")
-    session = met.open_stale_session(name, "drkit")
-    assert terminate_stale_sessions(session, met.server(name, "drkit")) == 0
+    other = resumed_restore.open_stale_session(name, "drkit")
+    session = resumed_restore.open_stale_session(name, "drkit")
+    assert terminate_stale_sessions(session, resumed_restore.server(name, "drkit")) == 0
     assert other.execute("select 1").fetchone() == (1,)

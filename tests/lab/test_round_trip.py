@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 def test_restore_creates_a_missing_database_with_rows_views_and_sequences(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     backup = site.run("backup", "--json").json()
     assert backup["complete"] is True
     report = site.run("restore", "--to", "spare", "--only", "databases", "--json").json()
-    assert report["proofs_equal"] is True
+    assert report["verified"] is True
     assert report["rto_seconds"] > 0
     assert [step["status"] for step in report["steps"]] == ["done"] * 7
     with site.connect(target) as connection:
@@ -34,8 +34,8 @@ def test_restore_creates_a_missing_database_with_rows_views_and_sequences(
         assert connection.execute("select count(*) from pg_stats where schemaname = 'public'").fetchone() != (0,)
 
 
-def test_points_lists_one_entry_per_backup_newest_first(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_points_lists_one_entry_per_backup_newest_first(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     site.run("backup")
     points = site.points()
@@ -48,50 +48,52 @@ def test_points_lists_one_entry_per_backup_newest_first(site: Site, small: str) 
         assert all(len(source["archive_id"]) == 64 for source in point["sources"])
 
 
-def test_diff_shows_added_tables_and_changed_row_counts(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_diff_shows_added_tables_and_changed_row_counts(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
-    with site.connect(small) as connection:
+    with site.connect(small_database) as connection:
         connection.execute("insert into customer (name) values ('one more')")
         connection.execute("create table added (id int)")
     site.run("backup")
-    changes = {change["what"]: change for change in site.run("points", "diff", "--json").json()["changes"]}
+    changes = {change["item"]: change for change in site.run("points", "diff", "--json").json()["changes"]}
     assert (changes["table public.customer"]["before"], changes["table public.customer"]["after"]) == (500, 501)
     assert changes["table public.added"]["change"] == "added"
     assert "table public.purchase" not in changes
 
 
-def test_deep_verification_is_recorded_in_the_vault(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     assert site.run("verify", "--deep", "--json").json()["verified"] is True
     site.environment["XDG_CACHE_HOME"] = str(site.path / "another-machine")
     assert site.points()[0]["verified"]["level"] == "restored"
-    assert site.run("status", "--json").json()["sources"][0]["proven"] is not None
+    assert site.run("status", "--json").json()["sources"][0]["verified_at"] is not None
 
 
-def test_content_fingerprints_match_after_a_restore(site: Site, small: str, absent: Callable[..., str]) -> None:
-    site.write({"shop": small}, targets={"shop": absent()}, more="proofs: content")
+def test_content_fingerprints_match_after_a_restore(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    site.write({"shop": small_database}, targets={"shop": absent_database()}, extra_yaml="proofs: content")
     site.run("backup")
-    tables = site.run("points", "show", "--json").json()["sources"][0]["details"]["proof"]["tables"]
+    tables = site.run("points", "show", "--json").json()["sources"][0]["details"]["fingerprint"]["tables"]
     assert all(table["checksum"].startswith("md5-64-sum:") for table in tables.values())
-    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["proofs_equal"] is True
+    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["verified"] is True
     site.run("verify", "--deep")
 
 
 def test_staged_dump_restores_and_leaves_the_staging_directory_empty(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target}, more="staging: staged")
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target}, extra_yaml="staging: staged")
     site.run("backup")
     site.run("verify", "--deep")
-    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["proofs_equal"] is True
+    assert site.run("restore", "--to", "spare", "--only", "databases", "--json").json()["verified"] is True
     assert list((site.path / "staged").iterdir()) == []
 
 
-def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     site.run("restore", "--into", "out", "--only", "databases")
     files = sorted((site.path / "out").iterdir())
@@ -101,12 +103,14 @@ def test_restore_into_a_directory_writes_private_files_and_never_overwrites(site
     site.run("restore", "--into", "out", "--only", "databases", expect=14)
 
 
-def test_restore_at_a_time_takes_the_newest_at_or_before_it(site: Site, small: str, absent: Callable[..., str]) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+def test_restore_at_a_time_takes_the_newest_at_or_before_it(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     first = site.points()[0]["created"]
-    with site.connect(small) as connection:
+    with site.connect(small_database) as connection:
         connection.execute("delete from purchase")
     site.run("backup")
     site.run("restore", "--to", "spare", "--at", first)
@@ -115,23 +119,25 @@ def test_restore_at_a_time_takes_the_newest_at_or_before_it(site: Site, small: s
     site.run("restore", "--to", "spare", "--at", "2001-01-01", "--plan", expect=15)
 
 
-def test_plan_lists_the_steps_and_changes_nothing(site: Site, small: str, absent: Callable[..., str]) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+def test_plan_lists_the_steps_and_changes_nothing(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
     actions = [step["action"] for step in plan["steps"]]
     assert actions == ["roles", "create", "load", "analyze", "verify", "rename-database", "settings"]
-    assert plan["draws_on"][0]["age"] >= 0
+    assert plan["sources"][0]["age"] >= 0
     with site.connect("postgres") as server:
         assert server.execute("select from pg_database where datname = %s", [target]).fetchone() is None
 
 
 def test_restore_writes_private_reports_and_gives_the_next_plan_estimates(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     result = site.run("restore", "--to", "spare", "--json")
     page = Path(result.json()["report"])
@@ -148,14 +154,14 @@ def test_restore_writes_private_reports_and_gives_the_next_plan_estimates(
 
 
 def test_missing_roles_are_created_and_existing_roles_are_unchanged(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     script = """
         create role clerk login password 'clerk-secret'; create role staff; grant staff to clerk;
         create role keeper login connection limit 3;
         create table t (id int); alter table t owner to clerk; grant select on t to keeper;
     """
-    source, target = database(script), absent()
+    source, target = database(script), absent_database()
     try:
         site.write({"shop": source}, targets={"shop": target})
         site.run("backup")
@@ -163,7 +169,7 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
             server.execute(f'drop database "{source}"')
             server.execute("drop role clerk; drop role staff; alter role keeper connection limit 7")
         report = site.run("restore", "--to", "spare", "--only", "databases", "--json").json()
-        assert sorted(report["roles_made"]) == ["clerk", "staff"]
+        assert sorted(report["roles_created"]) == ["clerk", "staff"]
         with site.postgres.dsn(target, user="clerk", password="clerk-secret").connect() as connection:
             assert connection.execute("select count(*) from t").fetchone() == (0,)
             assert connection.execute("select pg_has_role('clerk', 'staff', 'member')").fetchone() == (True,)
@@ -175,18 +181,20 @@ def test_missing_roles_are_created_and_existing_roles_are_unchanged(
             server.execute("drop role if exists clerk; drop role if exists staff; drop role if exists keeper")
 
 
-def test_round_trip_works_over_ssh(site: Site, small: str, absent: Callable[..., str], box: BorgServer) -> None:
-    target = absent()
-    ssh = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
-    site.write({"shop": small}, targets={"shop": target}, url=box.url("db"), vault=ssh)
+def test_round_trip_works_over_ssh(
+    site: Site, small_database: str, absent_database: Callable[..., str], borg_server: BorgServer
+) -> None:
+    target = absent_database()
+    ssh = f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}"
+    site.write({"shop": small_database}, targets={"shop": target}, url=borg_server.url("db"), vault=ssh)
     site.run("check")
     site.run("backup")
     site.run("verify", "--deep")
-    assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"] is True
+    assert site.run("restore", "--to", "spare", "--json").json()["verified"] is True
 
 
-def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small: str) -> None:
-    site.write({"shop": small}, vault=", keep: {daily: 1, weekly: 0}")
+def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database}, vault=", keep: {daily: 1, weekly: 0}")
     site.run("backup")
     site.run("verify", "latest")
     site.run("backup")
@@ -201,9 +209,9 @@ def test_prune_keeps_the_newest_daily_and_newest_verified_points(site: Site, sma
 
 
 def test_database_owner_privileges_settings_and_comment_are_restored(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    source, target = database("create role lodger login; create table t (id int)"), absent()
+    source, target = database("create role lodger login; create table t (id int)"), absent_database()
     try:
         with site.connect(source) as connection:
             connection.execute(
@@ -271,15 +279,15 @@ alter default privileges grant select on tables to public;
 
 
 def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    rich, missing, existing = database(COMPLEX_SCHEMA), absent(), database()
+    complex_database, missing, existing = database(COMPLEX_SCHEMA), absent_database(), database()
     for target in (missing, existing):
-        site.write({"rich": rich}, targets={"rich": target})
+        site.write({"rich": complex_database}, targets={"rich": target})
         site.run("backup")
-        assert site.run("restore", "--to", "spare", "--json").json()["proofs_equal"] is True
-        assert _definitions(site, target) == _definitions(site, rich)
-        assert _contents(site, target) == _contents(site, rich)
+        assert site.run("restore", "--to", "spare", "--json").json()["verified"] is True
+        assert _definitions(site, target) == _definitions(site, complex_database)
+        assert _contents(site, target) == _contents(site, complex_database)
 
 
 def _definitions(site: Site, database: str) -> str:

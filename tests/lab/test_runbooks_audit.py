@@ -76,7 +76,7 @@ spec:
 
 
 @pytest.fixture(scope="module")
-def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
+def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
     """Start one server and two agents with the sample workload, and back them up once."""
     name = f"{lab_user.prefix}-audit"
     lab = lab_user.run("up", "--workload", "--json", name=name).json()
@@ -95,12 +95,12 @@ def scene(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab
     lab_user.run("down", name=name)
 
 
-def run_runbook(scene: RunbookLab, page: str) -> list[str]:
+def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:
     """Run all commands of a runbook and return the output of each block."""
     outputs = []
     for block in PAGES[page].blocks:
         text = re.sub("|".join(LAB_NAMES), lambda match: LAB_NAMES[match[0]], block.text)
-        result = finish(scene.shell(text))
+        result = finish(runbook_lab.shell(text))
         ends_with_audit = text.splitlines()[-1].startswith("drkit audit")
         assert result.status in ({0, FINDINGS_EXIT_CODE} if ends_with_audit else {block.status}), (
             f"{text}{result.status}\n{result.out}{result.err}"
@@ -109,122 +109,130 @@ def run_runbook(scene: RunbookLab, page: str) -> list[str]:
     return outputs
 
 
-def test_backups_runbook_resolves_the_verification_findings(scene: RunbookLab) -> None:
-    *_, checked = run_runbook(scene, "backups")
+def test_backups_runbook_resolves_the_verification_findings(runbook_lab: RunbookLab) -> None:
+    *_, checked = run_runbook(runbook_lab, "backups")
     assert "backup-unverified" not in checked
-    assert "backup-unproven" not in checked
+    assert "backup-never-restored" not in checked
 
 
-def test_budgets_runbook_creates_and_removes_a_disruption_budget(scene: RunbookLab) -> None:
-    run_runbook(scene, "budgets")
-    assert "docfast" not in scene.kubectl("get", "poddisruptionbudgets", "--namespace", "docfast", "--output", "name")
+def test_budgets_runbook_creates_and_removes_a_disruption_budget(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "budgets")
+    assert "docfast" not in runbook_lab.kubectl(
+        "get", "poddisruptionbudgets", "--namespace", "docfast", "--output", "name"
+    )
 
 
-def test_certificates_runbook_finds_cert_manager_objects(scene: RunbookLab) -> None:
+def test_certificates_runbook_finds_cert_manager_objects(runbook_lab: RunbookLab) -> None:
     for kind, plural, group in (
         ("Certificate", "certificates", "cert-manager.io"),
         ("Challenge", "challenges", "acme.cert-manager.io"),
     ):
         text = CERTIFICATES.replace("@KIND@", kind).replace("@PLURAL@", plural).replace("@GROUP@", group)
-        scene.kubectl("apply", "-f", "-", stdin=text.replace("@SINGULAR@", kind.lower()))
-        scene.kubectl("wait", "--for=condition=Established", f"crd/{plural}.{group}")
+        runbook_lab.kubectl("apply", "-f", "-", stdin=text.replace("@SINGULAR@", kind.lower()))
+        runbook_lab.kubectl("wait", "--for=condition=Established", f"crd/{plural}.{group}")
     metadata = {"name": "certificate", "namespace": "docfast"}
     certificate = {"apiVersion": "cert-manager.io/v1", "kind": "Certificate", "metadata": metadata}
-    scene.kubectl("apply", "-f", "-", stdin=json.dumps(certificate))
-    _, output, _ = run_runbook(scene, "certificates")
+    runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(certificate))
+    _, output, _ = run_runbook(runbook_lab, "certificates")
     assert "certificate" in output
 
 
 @pytest.mark.parametrize("page", ["etcd", "load-balancer", "network", "timing"])
-def test_tuning_runbooks_print_output_and_compare_windows(scene: RunbookLab, page: str) -> None:
-    output = run_runbook(scene, page)
+def test_tuning_runbooks_print_output_and_compare_windows(runbook_lab: RunbookLab, page: str) -> None:
+    output = run_runbook(runbook_lab, page)
     assert all(output)
     if page in {"load-balancer", "timing"}:
         assert "BEFORE" in output[0]
 
 
-def test_patches_runbook_applies_and_reverts_a_patch(scene: RunbookLab) -> None:
-    before = scene.config.read_text()
-    scene.config.write_text(before + PATCHES)
+def test_patches_runbook_applies_and_reverts_a_patch(runbook_lab: RunbookLab) -> None:
+    before = runbook_lab.config.read_text()
+    runbook_lab.config.write_text(before + PATCHES)
     path = ["get", "deployment", "docfast", "--namespace", "docfast", "--output"]
     path += ["jsonpath={.spec.template.spec.terminationGracePeriodSeconds}"]
     try:
-        plan, _, _, _ = run_runbook(scene, "patches")
+        plan, _, _, _ = run_runbook(runbook_lab, "patches")
     finally:
-        scene.config.write_text(before)
+        runbook_lab.config.write_text(before)
     assert "terminationGracePeriodSeconds: 5 -> 6" in plan
-    assert scene.kubectl(*path) == "5"
+    assert runbook_lab.kubectl(*path) == "5"
 
 
-def test_placement_runbook_gets_patches_from_the_audit(scene: RunbookLab) -> None:
+def test_placement_runbook_gets_patches_from_the_audit(runbook_lab: RunbookLab) -> None:
     # Remove the taint that the runbook sets. A temporary one keeps pods off the server, which has no images for them.
-    scene.kubectl("taint", "node", "server-1", "empty:NoSchedule", "node-role.kubernetes.io/control-plane:NoSchedule-")
-    run_runbook(scene, "placement")
-    scene.kubectl("taint", "node", "server-1", "empty:NoSchedule-")
-    audit = json.loads((scene.directory / "audit.json").read_text())
+    runbook_lab.kubectl(
+        "taint", "node", "server-1", "empty:NoSchedule", "node-role.kubernetes.io/control-plane:NoSchedule-"
+    )
+    run_runbook(runbook_lab, "placement")
+    runbook_lab.kubectl("taint", "node", "server-1", "empty:NoSchedule-")
+    audit = json.loads((runbook_lab.directory / "audit.json").read_text())
     assert any(finding["fix"]["patch"] for finding in audit["findings"])
 
 
-def test_postgres_runbook_adds_an_instance(scene: RunbookLab) -> None:
-    run_runbook(scene, "postgres")
+def test_postgres_runbook_adds_an_instance(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "postgres")
     name = ["cluster.postgresql.cnpg.io", "main-db", "--namespace", "postgres"]
-    assert scene.kubectl("get", *name, "--output", "jsonpath={.spec.instances}") == "3"
+    assert runbook_lab.kubectl("get", *name, "--output", "jsonpath={.spec.instances}") == "3"
     # A third instance does not fit on two agents.
-    scene.kubectl("patch", *name, "--type", "merge", "--patch", '{"spec":{"instances":2}}')
+    runbook_lab.kubectl("patch", *name, "--type", "merge", "--patch", '{"spec":{"instances":2}}')
 
 
-def test_replicas_runbook_scales_up_coredns(scene: RunbookLab) -> None:
-    run_runbook(scene, "replicas")
+def test_replicas_runbook_scales_up_coredns(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "replicas")
     jsonpath = "jsonpath={.spec.replicas}"
-    assert scene.kubectl("get", "deployment", "coredns", "--namespace", "kube-system", "--output", jsonpath) == "3"
+    assert (
+        runbook_lab.kubectl("get", "deployment", "coredns", "--namespace", "kube-system", "--output", jsonpath) == "3"
+    )
 
 
-def test_secrets_runbook_creates_a_secret_from_a_file(scene: RunbookLab) -> None:
+def test_secrets_runbook_creates_a_secret_from_a_file(runbook_lab: RunbookLab) -> None:
     # kubectl runs on the server, with / as its working directory.
-    assert ssh(scene.lab, "server-1", "echo of the test >/key").status == 0
-    run_runbook(scene, "secrets")
-    assert scene.kubectl("get", "secret", "docfast-api", "--namespace", "docfast", "--output", "jsonpath={.data.key}")
+    assert ssh(runbook_lab.lab, "server-1", "echo of the test >/key").status == 0
+    run_runbook(runbook_lab, "secrets")
+    assert runbook_lab.kubectl(
+        "get", "secret", "docfast-api", "--namespace", "docfast", "--output", "jsonpath={.data.key}"
+    )
 
 
-def test_audit_reports_the_rules_it_could_not_check(scene: RunbookLab) -> None:
-    live, _ = scene.run_runbook("audit-incomplete")
+def test_audit_reports_the_rules_it_could_not_check(runbook_lab: RunbookLab) -> None:
+    live, _ = runbook_lab.run_runbook("audit-incomplete")
     assert "NOT CHECKED" in live.out
 
 
-def test_volumes_runbook_shows_the_storage_class(scene: RunbookLab) -> None:
+def test_volumes_runbook_shows_the_storage_class(runbook_lab: RunbookLab) -> None:
     claim = {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {"name": "uploads", "namespace": "docfast"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}},
     }
-    scene.kubectl("apply", "-f", "-", stdin=json.dumps(claim))
-    output, *_ = run_runbook(scene, "volumes")
+    runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(claim))
+    output, *_ = run_runbook(runbook_lab, "volumes")
     assert "StorageClass" in output
 
 
-def test_audit_of_a_point_checks_the_backed_up_certificates(scene: RunbookLab) -> None:
-    result = finish(scene.shell("drkit audit --point latest --json --fail-on never"))
+def test_audit_of_a_point_checks_the_backed_up_certificates(runbook_lab: RunbookLab) -> None:
+    result = finish(runbook_lab.shell("drkit audit --point latest --json --fail-on never"))
     assert result.status == 0, result.err
     audit = result.json()
     unchecked = {rule["id"] for rule in audit["unchecked"]}
-    ending = {finding["id"] for finding in audit["findings"]}
-    family = {"k3s-certificate-ends", "etcd-certificate-ends", "authority-ends", "ingress-certificate-ends"}
-    assert (family & unchecked, family & ending) == (set(), set())
-    assert [note.split(" are ")[0] for note in audit["untold"]] == ["kubelet and kube-proxy certificates"]
+    finding_ids = {finding["id"] for finding in audit["findings"]}
+    family = {"k3s-certificate-expiring", "etcd-certificate-expiring", "authority-expiring", "ingress-certificate-expiring"}
+    assert (family & unchecked, family & finding_ids) == (set(), set())
+    assert [note.split(" are ")[0] for note in audit["limitations"]] == ["kubelet and kube-proxy certificates"]
 
 
-def test_runbook_reverts_the_fault_of_a_killed_drill(scene: RunbookLab) -> None:
-    undo, check = scene.blocks("drill-interrupted")
+def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) -> None:
+    undo, check = runbook_lab.blocks("drill-interrupted")
 
     def is_healthy() -> bool:
-        result = finish(scene.shell(check.text))
+        result = finish(runbook_lab.shell(check.text))
         return result.status == 0 and "refused, unhealthy" not in result.out
 
     until(is_healthy, 300, every=5)
-    drills = scene.user.home / "state/drkit/drills"
+    drills = runbook_lab.user.home / "state/drkit/drills"
     earlier_records = set(drills.glob("*.jsonl"))
-    child = scene.shell("drkit drill run worker-down")
+    child = runbook_lab.shell("drkit drill run worker-down")
 
     def is_off() -> bool:
         return any('"phase":"confirmed"' in path.read_text() for path in set(drills.glob("*.jsonl")) - earlier_records)
@@ -233,35 +241,35 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(scene: RunbookLab) -> None:
     assert child.poll() is None, finish(child)
     os.killpg(child.pid, signal.SIGKILL)
     child.communicate()
-    first = finish(scene.shell(undo.text))
+    first = finish(runbook_lab.shell(undo.text))
     assert "is powered on again" in first.out, first
     # A booting node is not reachable yet, and the runbook says to repeat the command.
-    until(lambda: finish(scene.shell(undo.text)).status == undo.status, 120, every=5)
+    until(lambda: finish(runbook_lab.shell(undo.text)).status == undo.status, 120, every=5)
 
     until(is_healthy, 300, every=5)
-    scene.run_runbook("drill-refused-or-invalid")
+    runbook_lab.run_runbook("drill-refused-or-invalid")
 
 
 @pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "no-second-copy", "not-verified", "vault-down"])
-def test_alert_runbook_ends_with_the_cluster_status(scene: RunbookLab, page: str) -> None:
-    assert "main-db" in run_runbook(scene, page)[-1]
+def test_alert_runbook_ends_with_the_cluster_status(runbook_lab: RunbookLab, page: str) -> None:
+    assert "main-db" in run_runbook(runbook_lab, page)[-1]
 
 
-def test_failed_drill_runbook_reports_and_repeats_the_drill(scene: RunbookLab) -> None:
-    (scene.directory / "chaos").mkdir(exist_ok=True)
-    (scene.directory / "chaos/unbearable.yaml").write_text(SCENARIO, encoding="utf-8")
+def test_failed_drill_runbook_reports_and_repeats_the_drill(runbook_lab: RunbookLab) -> None:
+    (runbook_lab.directory / "chaos").mkdir(exist_ok=True)
+    (runbook_lab.directory / "chaos/unbearable.yaml").write_text(SCENARIO, encoding="utf-8")
     exceeded, _, repeat, undo = PAGES["drill-failed"].blocks
-    status = finish(scene.shell("drkit drill run unbearable")).status
+    status = finish(runbook_lab.shell("drkit drill run unbearable")).status
     assert status in {exceeded.status, INVALID}
-    assert finish(scene.shell(exceeded.text)).status == status
-    assert finish(scene.shell(repeat.text)).status in {0, exceeded.status, INVALID}
-    assert finish(scene.shell(undo.text)).status == undo.status
+    assert finish(runbook_lab.shell(exceeded.text)).status == status
+    assert finish(runbook_lab.shell(repeat.text)).status in {0, exceeded.status, INVALID}
+    assert finish(runbook_lab.shell(undo.text)).status == undo.status
 
 
-def test_deleted_node_rejoins_after_a_k3s_restart(scene: RunbookLab) -> None:
-    run_runbook(scene, "control-plane")
-    assert ssh(scene.lab, "agent-2", "systemctl restart k3s-agent").status == 0
-    until(lambda: "agent-2" in scene.kubectl("get", "nodes", "--output", "name"), 180, every=1)
+def test_deleted_node_rejoins_after_a_k3s_restart(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "control-plane")
+    assert ssh(runbook_lab.lab, "agent-2", "systemctl restart k3s-agent").status == 0
+    until(lambda: "agent-2" in runbook_lab.kubectl("get", "nodes", "--output", "name"), 180, every=1)
 
 
 def test_every_audit_and_alert_runbook_has_a_test() -> None:

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from tests.lab.site import Site
 
 
-def test_runbook_shows_the_newest_point_or_says_that_it_is_unknown(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     site.run("backup")
     newest = site.points()[0]
@@ -30,10 +30,10 @@ def test_runbook_shows_the_newest_point_or_says_that_it_is_unknown(site: Site, s
 
 
 def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     site.run("backup")
     newest, older = site.points()
@@ -51,29 +51,31 @@ def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
 
 
 def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    target = absent()
-    site.write({"shop": small}, targets={"shop": target})
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     with site.connect("postgres") as server:
         server.execute("create role bare login password 'plain-secret'")
     try:
         (site.path / "to-0.dsn").write_text(site.postgres.address(target, user="bare", password="plain-secret"))
-        refused, again = pages()["missing-prerequisite"].blocks
+        refused, retry = pages()["missing-prerequisite"].blocks
         assert "may not create it" in site.run_block(refused).err
         with site.connect("postgres") as server:
             server.execute("alter role bare superuser")
-        assert "all fingerprints match" in site.run_block(again).out
+        assert "all fingerprints match" in site.run_block(retry).out
     finally:
         with site.connect("postgres") as server:
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))
             server.execute("drop role bare")
 
 
-def test_external_database_is_restored_without_kubectl(site: Site, small: str, absent: Callable[..., str]) -> None:
+def test_external_database_is_restored_without_kubectl(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
     page = pages()["damaged-external-database"]
-    site.write({"shop": small}, more=page.settings[0])
-    site.environment["SPARE_DSN"] = site.postgres.address(absent())
+    site.write({"shop": small_database}, extra_yaml=page.settings[0])
+    site.environment["SPARE_DSN"] = site.postgres.address(absent_database())
     site.run("backup")
     assert "all fingerprints match" in site.run_runbook(page)[0].out

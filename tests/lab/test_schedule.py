@@ -23,7 +23,7 @@ from tests.lab.schedulers import (
     stop_scheduler,
 )
 from tests.lab.site import PASSPHRASE, Site
-from tests.lab.test_vault_failures import BULKY, ssh_options
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL, ssh_options
 from tests.lab.waiting import until
 from tests.runbooks import pages
 
@@ -37,8 +37,8 @@ NIGHTLY = ', schedule: "0 3 * * *"'
 BACKUP_ONLY = "schedule: {prune: null, verify: null, verify_deep: null}"
 
 
-def test_missed_backup_runs_once_and_is_reported(site: Site, small: str) -> None:
-    site.write({"a": small}, vault=NIGHTLY, more=BACKUP_ONLY)
+def test_missed_backup_runs_once_and_is_reported(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
     with running_scheduler(site) as child:
         until(lambda: json.loads(job_record_path(site).read_text())["last"] is not None)
@@ -63,7 +63,9 @@ def test_missed_backup_runs_once_and_is_reported(site: Site, small: str) -> None
     assert len(site.points()) == 1
 
 
-def test_storage_box_outage_sends_one_failure_and_one_recovery_message(site: Site, small: str, box: BorgServer) -> None:
+def test_storage_box_outage_sends_one_failure_and_one_recovery_message(
+    site: Site, small_database: str, borg_server: BorgServer
+) -> None:
 
     def run_once() -> dict[str, Any]:
         """Run the scheduler for one attempt, make the retry due immediately, and return the job record."""
@@ -79,21 +81,26 @@ def test_storage_box_outage_sends_one_failure_and_one_recovery_message(site: Sit
     with sink() as receiver:
         (site.path / "people").write_text(f"json://{receiver.address}/")
         settings = f"{BACKUP_ONLY}\nnotify: {{urls: [{{file: people}}], on: [failure, recovery]}}"
-        site.write({"a": small}, url=box.url("db"), vault=ssh_options(box) + NIGHTLY, more=settings)
+        site.write(
+            {"a": small_database},
+            url=borg_server.url("db"),
+            vault=ssh_options(borg_server) + NIGHTLY,
+            extra_yaml=settings,
+        )
         site.run("backup")
         simulate_downtime(site)
-        box.stop()
+        borg_server.stop()
         assert [run_once()["last"]["exit_code"] for _ in range(3)] == [10, 10, 10]
-        box.restart()
+        borg_server.restart()
         assert run_once()["last"]["exit_code"] == 0
         assert [json.loads(request.body)["type"] for request in receiver.sent] == ["failure", "success"]
     assert len(site.points()) == 2
 
 
 def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
-    site: Site, database: Callable[..., str], small: str
+    site: Site, database: Callable[..., str], small_database: str
 ) -> None:
-    site.write({"first": small, "bulky": database(BULKY)}, vault=NIGHTLY, more=BACKUP_ONLY)
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     site.run("backup")
     before = site.archives()
     simulate_downtime(site)
@@ -114,7 +121,7 @@ def test_sigterm_rolls_back_the_backup_and_the_next_scheduler_repeats_it(
 
 
 def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site, database: Callable[..., str]) -> None:
-    site.write({"bulky": database(BULKY)}, vault=NIGHTLY, more=BACKUP_ONLY)
+    site.write({"bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     simulate_downtime(site)
     with running_scheduler(site) as child:
         until(lambda: find_descendant(child.pid, "pg_dump") is not None)
@@ -130,8 +137,8 @@ def test_backup_dies_with_the_scheduler_and_is_reported_and_repeated(site: Site,
     assert {name.split(".")[1] for name in site.archives()} == {point["id"]}
 
 
-def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small: str) -> None:
-    site.write({"a": small}, vault=NIGHTLY, more=BACKUP_ONLY)
+def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     with running_scheduler(site) as child:
         assert child.stderr is not None
         until(job_record_path(site).exists)
@@ -148,8 +155,8 @@ def test_changed_configuration_is_reloaded_only_if_valid(site: Site, small: str)
         stop_scheduler(child)
 
 
-def test_second_scheduler_exits_11_and_names_the_first(site: Site, small: str) -> None:
-    site.write({"a": small}, vault=NIGHTLY)
+def test_second_scheduler_exits_11_and_names_the_first(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY)
     with running_scheduler(site) as child:
         refused = site.run("schedule", "run", expect=11)
         assert f"process {child.pid} (drkit schedule run" in refused.err
@@ -158,8 +165,8 @@ def test_second_scheduler_exits_11_and_names_the_first(site: Site, small: str) -
         assert child.poll() is None
 
 
-def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small: str) -> None:
-    site.write({"a": small}, vault=NIGHTLY, more=BACKUP_ONLY)
+def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small_database: str) -> None:
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=BACKUP_ONLY)
     address = site.path / "from-0.dsn"
     valid = address.read_text()
     address.write_text("postgresql://nobody@127.0.0.1:1/nothing")
@@ -171,17 +178,17 @@ def test_runbook_diagnoses_and_repeats_a_failed_job(site: Site, small: str) -> N
     status = job_status(site)
     assert (status["health"], status["last"]["exit_code"]) == ("failing", 3)
     address.write_text(valid)
-    printed = [done.out for done in site.run_runbook(pages()["scheduled-job"])]
+    printed = [result.out for result in site.run_runbook(pages()["scheduled-job"])]
     assert "FAILED: every source failed" in printed[0]
     assert "everything is intact" in printed[-1]
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not here")
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 @pytest.mark.parametrize("name", ["drkit", 'a "b" %h $HOME\'s'])
-def test_unit_is_sandboxed_and_passes_systemd_analyze(site: Site, small: str, name: str) -> None:
+def test_unit_is_sandboxed_and_passes_systemd_analyze(site: Site, small_database: str, name: str) -> None:
     site.path /= name
     site.path.mkdir()
-    site.write({"a": small}, vault=NIGHTLY)
+    site.write({"a": small_database}, vault=NIGHTLY)
     unit = site.path.parent / "drkit.service"
     unit.write_text(site.run("schedule", "unit").out)
     result = subprocess.run(

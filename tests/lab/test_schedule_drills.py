@@ -42,14 +42,14 @@ def pod(uid: str) -> Object:
     return {"metadata": metadata, "spec": {}, "status": status}
 
 
-def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site: Site, small: str) -> None:
+def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site: Site, small_database: str) -> None:
     site.environment["DOCKER_HOST"] = "unix:///nowhere/docker.sock"
     with memory_api() as api, sink() as page:
         leases = resource("leases", "Lease", "coordination.k8s.io")
         api.resources = [NAMESPACES, NODES, PODS, leases]
         api.add(NAMESPACES, {"metadata": {"name": "kube-system", "uid": "the-cluster"}})
         api.add(PODS, pod("first"))
-        site.write({"shop": small}, more=JOBS)
+        site.write({"shop": small_database}, extra_yaml=JOBS)
         cluster_config = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
         site.config.write_text(site.config.read_text().replace("{name: shop}", cluster_config, 1))
         (site.path / "chaos").mkdir()

@@ -11,7 +11,7 @@ import pytest
 from tests.http_sink import Sink, sink
 from tests.lab.processes import descendants, find_descendant, is_alive
 from tests.lab.site import PASSPHRASE, Site, finish
-from tests.lab.test_vault_failures import BULKY
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ NOTIFY_CONFIG = (
 
 
 @pytest.fixture
-def people() -> Iterator[Sink]:
+def receiver() -> Iterator[Sink]:
     """Run a receiver for notifications and pings."""
     with sink() as server:
         yield server
@@ -39,33 +39,35 @@ def _drain(receiver: Sink) -> list[str]:
     return received
 
 
-def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(site: Site, small: str, people: Sink) -> None:
-    site.environment |= {"NOTIFY_URL": f"json://{people.address}/", "PING_URL": f"http://{people.address}/switch"}
-    site.write({"a": small}, vault=NIGHTLY, more=NOTIFY_CONFIG)
+def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
+    site.write({"a": small_database}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
     result = site.run("schedule", "once", BACKUP)
     (point,) = site.points()
     logs = [json.loads(line) for line in result.err.splitlines()]
     assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
     assert point["id"] in logs[-1]["message"]
-    assert _drain(people) == ["/switch/start", "/switch"]
+    assert _drain(receiver) == ["/switch/start", "/switch"]
 
     site.vault.rename(site.path / "elsewhere")
     site.run("schedule", "once", BACKUP, expect=10)
-    assert _drain(people) == ["/switch/start", "/switch/fail", "failure"]
+    assert _drain(receiver) == ["/switch/start", "/switch/fail", "failure"]
     site.run("schedule", "once", BACKUP, expect=10)
-    assert _drain(people) == ["/switch/start", "/switch/fail"]
+    assert _drain(receiver) == ["/switch/start", "/switch/fail"]
     (site.path / "elsewhere").rename(site.vault)
     result = site.run("schedule", "once", BACKUP)
-    assert _drain(people) == ["/switch/start", "/switch", "success"]
+    assert _drain(receiver) == ["/switch/start", "/switch", "success"]
     assert PASSPHRASE not in result.out + result.err
     assert "no job drills is scheduled" in site.run("schedule", "once", "drills", expect=2).err
 
 
 def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
-    site: Site, database: Callable[..., str], small: str, people: Sink
+    site: Site, database: Callable[..., str], small_database: str, receiver: Sink
 ) -> None:
-    site.environment |= {"NOTIFY_URL": f"json://{people.address}/", "PING_URL": f"http://{people.address}/switch"}
-    site.write({"first": small, "bulky": database(BULKY)}, vault=NIGHTLY, more=NOTIFY_CONFIG)
+    site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/switch"}
+    site.write({"first": small_database, "bulky": database(LARGE_TABLE_SQL)}, vault=NIGHTLY, extra_yaml=NOTIFY_CONFIG)
     site.run("schedule", "once", BACKUP)
     before = site.archives()
     child = site.start("schedule", "once", BACKUP)
@@ -75,14 +77,14 @@ def test_sigterm_rolls_back_the_backup_and_sigkill_is_reported_later(
     assert finish(child).status == 130
     assert not any(is_alive(pid) for pid in started)
     assert site.archives() == before
-    _drain(people)
+    _drain(receiver)
 
     child = site.start("schedule", "once", BACKUP)
     until(lambda: find_descendant(child.pid, "pg_dump") is not None)
     child.kill()
     child.communicate()
-    _drain(people)
+    _drain(receiver)
     result = site.run("schedule", "once", BACKUP)
     logs = [json.loads(line) for line in result.err.splitlines()]
     assert [line["event"]["outcome"] for line in logs if "event" in line] == ["crashed", "done"]
-    assert _drain(people) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]
+    assert _drain(receiver) == ["/switch/fail", "failure", "/switch/start", "/switch", "success"]

@@ -12,7 +12,7 @@ import pytest
 from drkit.postgres.scratch import container
 from tests.lab.site import Site, finish
 from tests.lab.test_crashes import _stderr_so_far
-from tests.lab.test_vault_failures import BULKY
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 from tests.lab.waiting import until
 from tests.stand_in_image import docker, require_docker
 
@@ -38,7 +38,7 @@ def _hide(site: Site, programs: str, extra_script: str = "") -> None:
 
 
 @pytest.fixture
-def bare(site: Site, lab_directory: Path) -> Site:
+def private_site(site: Site, lab_directory: Path) -> Site:
     """Return a site with a private temporary directory whose path is short enough for a socket."""
     temporary = lab_directory / "t"
     temporary.mkdir(exist_ok=True)
@@ -59,37 +59,39 @@ def _leftover_files(site: Site) -> list[str]:
 @pytest.mark.parametrize("staged", [False, True], ids=["custom format", "directory format"])
 @pytest.mark.parametrize("hidden", _HIDE_SCRIPTS)
 def test_deep_verification_falls_back_to_a_container(
-    bare: Site, small: str, scratch_image: str, hidden: str, staged: bool
+    private_site: Site, small_database: str, scratch_image: str, hidden: str, staged: bool
 ) -> None:
-    staging = f"staging: {bare.environment['TMPDIR']}\n" if staged else ""
-    bare.write({"shop": small}, more=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
-    bare.run("backup")
-    _hide(bare, hidden)
-    child = bare.start("verify", "--deep", "--json")
+    staging = f"staging: {private_site.environment['TMPDIR']}\n" if staged else ""
+    private_site.write({"shop": small_database}, extra_yaml=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
+    private_site.run("backup")
+    _hide(private_site, hidden)
+    child = private_site.start("verify", "--deep", "--json")
     result = finish(child)
     assert result.status == 0, result
     assert result.json()["verified"] is True
     assert f"runs in a container of {scratch_image.split(':', maxsplit=1)[0]}" in result.err
-    assert bare.points()[0]["verified"]["level"] == "restored"
+    assert private_site.points()[0]["verified"]["level"] == "restored"
     assert _containers(child.pid) == ""
-    assert _leftover_files(bare) == []
+    assert _leftover_files(private_site) == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("moment", ["made", "in use"])
 def test_interrupt_removes_the_container_and_exits_130(
-    bare: Site, database: Callable[..., str], scratch_image: str, number: signal.Signals, moment: str
+    private_site: Site, database: Callable[..., str], scratch_image: str, number: signal.Signals, moment: str
 ) -> None:
-    bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
-    bare.run("backup")
-    _hide(bare, "server programs")
-    child = bare.start("verify", "--deep")
+    private_site.write(
+        {"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=f"postgresql:\n  scratch_image: {scratch_image}"
+    )
+    private_site.run("backup")
+    _hide(private_site, "server programs")
+    child = private_site.start("verify", "--deep")
     until(lambda: _has_reached(child.pid, moment, _stderr_so_far(child)) or child.poll() is not None)
     child.send_signal(number)
     result = finish(child)
     assert result.status == 130, result
     assert _containers(child.pid) == ""
-    assert _leftover_files(bare) == []
+    assert _leftover_files(private_site) == []
 
 
 def _has_reached(pid: int, moment: str, stderr: str) -> bool:
@@ -97,18 +99,20 @@ def _has_reached(pid: int, moment: str, stderr: str) -> bool:
 
 
 def test_container_removes_itself_after_sigkill_and_the_next_run_cleans_up(
-    bare: Site, database: Callable[..., str], scratch_image: str
+    private_site: Site, database: Callable[..., str], scratch_image: str
 ) -> None:
-    bare.write({"bulky": database(BULKY)}, more=f"postgresql:\n  scratch_image: {scratch_image}")
-    bare.run("backup")
-    _hide(bare, "server programs")
-    child = bare.start("verify", "--deep")
+    private_site.write(
+        {"bulky": database(LARGE_TABLE_SQL)}, extra_yaml=f"postgresql:\n  scratch_image: {scratch_image}"
+    )
+    private_site.run("backup")
+    _hide(private_site, "server programs")
+    child = private_site.start("verify", "--deep")
     until(lambda: "in a container" in _stderr_so_far(child) or child.poll() is not None)
     child.kill()
     child.wait()
     until(lambda: _containers(child.pid) == "")
-    bare.run("verify", "--deep")
-    assert _leftover_files(bare) == []
+    private_site.run("verify", "--deep")
+    assert _leftover_files(private_site) == []
 
 
 _NO_DOCKER = '; for program in $(which -a docker); do mount --bind /dev/null "$program"; done'
@@ -120,16 +124,16 @@ _MISSING = {
 
 
 @pytest.mark.parametrize("missing", _MISSING)
-def test_missing_docker_command_engine_or_image_is_named(bare: Site, small: str, missing: str) -> None:
+def test_missing_docker_command_engine_or_image_is_named(private_site: Site, small_database: str, missing: str) -> None:
     script, environment, reason = _MISSING[missing]
     if missing == "image":
         require_docker()
-    bare.write({"shop": small}, more="postgresql:\n  scratch_image: 127.0.0.1:1/absent:{major}")
-    bare.run("backup")
-    _hide(bare, "all programs", script)
-    bare.environment |= environment
-    result = bare.run("verify", "--deep", expect=16)
-    major = bare.postgres.major
+    private_site.write({"shop": small_database}, extra_yaml="postgresql:\n  scratch_image: 127.0.0.1:1/absent:{major}")
+    private_site.run("backup")
+    _hide(private_site, "all programs", script)
+    private_site.environment |= environment
+    result = private_site.run("verify", "--deep", expect=16)
+    major = private_site.postgres.major
     assert (
         f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}"
         in result.err

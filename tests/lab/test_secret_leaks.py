@@ -78,13 +78,13 @@ class Owner:
     def __init__(
         self,
         site: Site,
-        box: BorgServer,
+        borg_server: BorgServer,
         receiver: Sink,
         api: hetzner_stub.Api,
         cluster: MemoryApi,
         identity_directory: Path,
     ) -> None:
-        self.site, self.box, self.receiver, self.cluster = site, box, receiver, cluster
+        self.site, self.box, self.receiver, self.cluster = site, borg_server, receiver, cluster
         key = pyrage.x25519.Identity.generate()
         self.recipient = str(key.to_public())
         self.identity = identity_directory / "identity"
@@ -119,7 +119,7 @@ class Owner:
             "NOTIFY_URL": f"json://keeper:{quoted}@{receiver.address}/{self.message}",
             "PING_URL": f"http://{receiver.address}/{self.ping}",
         }
-        shutil.copy(box.key, site.path / "server_key")
+        shutil.copy(borg_server.key, site.path / "server_key")
 
     @property
     def secret_files(self) -> list[Path]:
@@ -187,7 +187,7 @@ def user(postgres: LabPostgres) -> Iterator[str]:
 
 
 @pytest.fixture
-def owner(postgres: LabPostgres, lab_directory: Path, box: BorgServer) -> Iterator[Owner]:
+def owner(postgres: LabPostgres, lab_directory: Path, borg_server: BorgServer) -> Iterator[Owner]:
     """Yield an owner whose site is accessible to the unprivileged server of a deep verification."""
     home = Path(tempfile.mkdtemp(prefix="secrecy-", dir=lab_directory))
     home.chmod(0o755)
@@ -196,23 +196,28 @@ def owner(postgres: LabPostgres, lab_directory: Path, box: BorgServer) -> Iterat
     site = Site(home / "site", postgres)
     site.environment["TMPDIR"] = str(site.path / "tmp")
     with sink() as receiver, hetzner_stub.serving({"servers": [], "ssh_keys": []}) as api, memory_api() as cluster:
-        yield Owner(site, box, receiver, api, cluster, home / "elsewhere")
+        yield Owner(site, borg_server, receiver, api, cluster, home / "elsewhere")
     shutil.rmtree(home, ignore_errors=True)
 
 
 @pytest.mark.timeout(1800)  # about thirty monitored commands
 @pytest.mark.parametrize("form", ["json", "text"])
 def test_no_secret_leaks_to_output_files_notifications_or_processes(
-    form: str, owner: Owner, user: str, small: str, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+    form: str,
+    owner: Owner,
+    user: str,
+    small_database: str,
+    absent_database: Callable[..., str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     owner.site.environment["DRKIT_LOG"] = form
     with owner.site.connect("postgres") as server:
         password = sql.Literal(owner.secrets["the database's password"])
         server.execute(sql.SQL("alter role {} password {}").format(sql.Identifier(user), password))
-    owner.write(small, absent(), user)
+    owner.write(small_database, absent_database(), user)
     detector = LeakDetector(owner.site, owner.site.path / "tmp")
     _run_routine_commands(detector, owner, monkeypatch)
-    _run_failing_commands(detector, owner, small, user)
+    _run_failing_commands(detector, owner, small_database, user)
     detector.capture_files(owner.site.path, owner.secret_files)
     detector.capture_files(owner.box.directory, owner.secret_files)
     for number, request in enumerate(owner.receiver.sent):
@@ -251,8 +256,8 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
 
 
 def _run_failing_commands(detector: LeakDetector, owner: Owner, database: str, user: str) -> None:
-    wrong = owner.secrets["a wrong password"]
-    owner.set_source_dsn(database, user, wrong)
+    wrong_password = owner.secrets["a wrong password"]
+    owner.set_source_dsn(database, user, wrong_password)
     detector.run("schedule", "once", "backup/databases", expect=3)
     detector.run("check", expect=3)
     broken = owner.secrets["a password in an address that is none"]

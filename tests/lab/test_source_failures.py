@@ -31,8 +31,8 @@ ODD_NAMES = [
 ]
 
 
-def test_missing_database_makes_the_point_incomplete(site: Site, small: str) -> None:
-    site.write({"shop": small, "nowhere": "there_is_no_such_database"})
+def test_missing_database_makes_the_point_incomplete(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database, "nowhere": "there_is_no_such_database"})
     result = site.run("backup", "--json", expect=3)
     backup = result.json()
     assert backup["complete"] is False
@@ -60,10 +60,10 @@ def test_failure_of_every_database_creates_no_complete_point(site: Site) -> None
 
 
 def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
-    site: Site, small: str, database: Callable[..., str]
+    site: Site, small_database: str, database: Callable[..., str]
 ) -> None:
     victim = database("create table t (id int); insert into t select generate_series(1, 1000)")
-    site.write({"victim": victim, "shop": small})
+    site.write({"victim": victim, "shop": small_database})
     with site.connect(victim) as blocker:
         blocker.autocommit = False
         # pg_dump reads this catalog after its own locks and before its first byte of data, so it blocks there.
@@ -104,7 +104,7 @@ def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str])
         result = finish(child)
         pending()
     assert result.status == 0, result.err
-    tables = result.json()["point"]["sources"][0]["details"]["proof"]["tables"]
+    tables = result.json()["point"]["sources"][0]["details"]["fingerprint"]["tables"]
     assert tables.get("public.doomed", {"rows": 1000}) == {"rows": 1000}
     site.run("verify", "--deep")
     with site.connect(name) as connection:
@@ -112,24 +112,24 @@ def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str])
 
 
 @pytest.mark.parametrize(
-    "rewriting", ["truncate prices; insert into prices select 2, 2", "alter table prices alter b type text"]
+    "statement", ["truncate prices; insert into prices select 2, 2", "alter table prices alter b type text"]
 )
 def test_table_rewrite_at_the_start_of_the_dump_causes_a_new_snapshot(
-    site: Site, database: Callable[..., str], rewriting: str
+    site: Site, database: Callable[..., str], statement: str
 ) -> None:
     """The table would appear empty in a snapshot from before the rewrite."""
     name = database("create table prices as select 1 as a, 1 as b")
     site.write({"shop": name})
-    with site.connect(name) as importing:
-        importing.autocommit = False
-        importing.execute(rewriting)
+    with site.connect(name) as importer:
+        importer.autocommit = False
+        importer.execute(statement)
         child = site.start("backup", "--json")
-        until(lambda: _has_lock_waiter(importing) or child.poll() is not None)
-        importing.commit()
+        until(lambda: _has_lock_waiter(importer) or child.poll() is not None)
+        importer.commit()
         result = finish(child)
     assert result.status == 0, result.err
     assert "; retrying" in result.err
-    assert result.json()["point"]["sources"][0]["details"]["proof"]["tables"]["public.prices"]["rows"] == 1
+    assert result.json()["point"]["sources"][0]["details"]["fingerprint"]["tables"]["public.prices"]["rows"] == 1
 
 
 def _has_lock_waiter(connection: psycopg.Connection[tuple[object, ...]]) -> bool:
@@ -155,15 +155,19 @@ def _drop_in_background(connection: psycopg.Connection[tuple[object, ...]]) -> C
 
 
 def test_unusual_names_are_backed_up_verified_and_restored(
-    site: Site, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
     name = database(name="data base/{now} \"x\" 'y' имя")
-    target = absent("copy of /{now} \"x\" 'y' имя")
-    roles = [f"role {odd}".replace("\n", " ") for odd in ODD_NAMES]
+    target = absent_database("copy of /{now} \"x\" 'y' имя")
+    roles = [f"role {unusual_name}".replace("\n", " ") for unusual_name in ODD_NAMES]
     try:
         with site.connect(name) as connection:
-            for odd, role in zip(ODD_NAMES, roles, strict=True):
-                identifiers = {"s": sql.Identifier(f"s {odd}"), "t": sql.Identifier(odd), "r": sql.Identifier(role)}
+            for unusual_name, role in zip(ODD_NAMES, roles, strict=True):
+                identifiers = {
+                    "s": sql.Identifier(f"s {unusual_name}"),
+                    "t": sql.Identifier(unusual_name),
+                    "r": sql.Identifier(role),
+                }
                 for statement in (
                     "create role {r}",
                     "create schema {s}",
@@ -173,7 +177,7 @@ def test_unusual_names_are_backed_up_verified_and_restored(
                 ):
                     connection.execute(sql.SQL(statement).format(**identifiers))
         source = "odd/{now} name"
-        site.write({source: name}, targets={source: target}, more="proofs: content")
+        site.write({source: name}, targets={source: target}, extra_yaml="proofs: content")
         site.run("backup")
         site.run("verify", "--deep")
         with site.connect("postgres") as server:
@@ -181,10 +185,10 @@ def test_unusual_names_are_backed_up_verified_and_restored(
             for role in roles:
                 server.execute(sql.SQL("drop role {}").format(sql.Identifier(role)))
         report = site.run("restore", "--to", "spare", "--json").json()
-        assert sorted(report["roles_made"]) == sorted(roles)
+        assert sorted(report["roles_created"]) == sorted(roles)
         with site.connect(target) as connection:
-            for odd in ODD_NAMES:
-                table = sql.Identifier(f"s {odd}", odd)
+            for unusual_name in ODD_NAMES:
+                table = sql.Identifier(f"s {unusual_name}", unusual_name)
                 assert connection.execute(sql.SQL("select count(*) from {}").format(table)).fetchone() == (20,)
     finally:
         with site.connect("postgres") as server:
@@ -218,10 +222,10 @@ def test_unprivileged_user_backs_up_roles_without_passwords(site: Site, database
     ["create table t (id int)", "create function f() returns int language sql as 'select 1'", "select lo_create(0)"],
 )
 def test_non_empty_target_is_refused_and_unchanged(
-    site: Site, small: str, database: Callable[..., str], script: str
+    site: Site, small_database: str, database: Callable[..., str], script: str
 ) -> None:
     target = database(script)
-    site.write({"shop": small}, targets={"shop": target})
+    site.write({"shop": small_database}, targets={"shop": target})
     site.run("backup")
     result = site.run("restore", "--to", "spare", expect=14)
     assert "nothing was changed" in result.err
@@ -230,10 +234,10 @@ def test_non_empty_target_is_refused_and_unchanged(
 
 
 def test_one_non_empty_target_stops_the_restore_of_all_databases(
-    site: Site, small: str, database: Callable[..., str], absent: Callable[..., str]
+    site: Site, small_database: str, database: Callable[..., str], absent_database: Callable[..., str]
 ) -> None:
-    other, target, full = database("create table o (id int)"), absent(), database("create table t (id int)")
-    site.write({"a": small, "b": other}, targets={"a": target, "b": full})
+    other, target, full = database("create table o (id int)"), absent_database(), database("create table t (id int)")
+    site.write({"a": small_database, "b": other}, targets={"a": target, "b": full})
     site.run("backup")
     site.run("restore", "--to", "spare", expect=14)
     with site.connect("postgres") as server:

@@ -34,7 +34,7 @@ NO_ESCROW = "if this machine is lost, the vaults cannot be decrypted"
 
 
 @pytest.fixture
-def people() -> Iterator[Sink]:
+def receiver() -> Iterator[Sink]:
     """Run a receiver for notifications."""
     with sink() as server:
         yield server
@@ -61,21 +61,23 @@ def _sample_value(text: str, name: str, **labels: str) -> float:
     return value
 
 
-def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, small: str, people: Sink) -> None:
-    site.environment["NOTIFY_URL"] = f"json://{people.address}/"
-    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
+def test_status_tracks_backup_verification_escrow_and_vault_loss(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     page = site.path / "status.html"
 
     assert "repository" in site.run("status", "--html", str(page), expect=10).err
     assert "Would be lost" in "".join(html_checks.self_contained(page.read_text()).texts)
     site.run("notify")
-    assert [kind for kind, _ in _drain_messages(people)] == ["failure"]
+    assert [kind for kind, _ in _drain_messages(receiver)] == ["failure"]
 
     site.run("backup")
     first = site.run("status").out.splitlines()[0]
     assert first.endswith("AT RISK: no backup has been verified by a restore (and 1 more)")
     site.run("notify")
-    [(kind, message)] = _drain_messages(people)
+    [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"
     assert "next: drkit verify --deep" in message
     assert "resolved after" in message
@@ -85,11 +87,11 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, sma
     _export_and_move(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()
-    assert (status["verdict"], status["why"]) == ("safe", [])
+    assert (status["verdict"], status["reasons"]) == ("safe", [])
     assert "Safe:" in "".join(html_checks.self_contained(page.read_text()).texts)
     site.run("notify")
     site.run("notify")
-    assert [kind for kind, _ in _drain_messages(people)] == ["success"]
+    assert [kind for kind, _ in _drain_messages(receiver)] == ["success"]
 
     file = site.path / "drkit.prom"
     site.run("metrics", "--textfile", str(file))
@@ -102,57 +104,61 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(site: Site, sma
     site.vault.rename(site.path / "elsewhere")
     assert _sample_value(site.run("metrics").out, "drkit_standing", verdict="would be lost") == 1
     site.run("notify")
-    [(kind, message)] = _drain_messages(people)
+    [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"
     assert PASSPHRASE not in message + text + page.read_text()
 
 
-def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small: str, people: Sink) -> None:
-    site.write({"shop": small}, vault=OFFSITE, more=ESCROW)
+def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_database: str, receiver: Sink) -> None:
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
     site.run("backup")
     site.run("verify", "--deep")
     site.run("keys", "export", "--to", "b.age")
-    assert site.run("status", "--json").json()["why"] == ["the escrow bundle is on the same disk as the keys"]
-    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
+    assert site.run("status", "--json").json()["reasons"] == ["the escrow bundle is on the same disk as the keys"]
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     _export_and_move(site, expect=3)
-    assert site.run("status", "--json").json()["why"] == ["the escrow bundle is missing notify.urls.0"]
-    site.write({"shop": small}, vault=OFFSITE, more=ESCROW)
+    assert site.run("status", "--json").json()["reasons"] == ["the escrow bundle is missing notify.urls.0"]
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
     _export_and_move(site)
-    site.environment["NOTIFY_URL"] = f"json://{people.address}/"
-    site.write({"shop": small}, vault=OFFSITE, more=ESCROW.replace("external:", "prune: null, external:"))
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
+    site.write(
+        {"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW.replace("external:", "prune: null, external:")
+    )
     assert site.run("status", "--json").json()["verdict"] == "safe"
-    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     site.run("keys", "rotate", "signing-key")
-    [reason] = site.run("status", "--json").json()["why"]
+    [reason] = site.run("status", "--json").json()["reasons"]
     assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
     _export_and_move(site)
     assert site.run("status", "--json").json()["verdict"] == "safe"
     with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
         file = bundle.extractfile("keys/notify.urls.0")
         assert file is not None
-        assert file.read().decode() == f"json://{people.address}/\n"
+        assert file.read().decode() == f"json://{receiver.address}/\n"
 
 
-def test_rejected_test_notification_fails_without_leaking_the_url(site: Site, small: str, people: Sink) -> None:
-    site.environment["NOTIFY_URL"] = f"json://{people.address}/token-0123456789abcdef"
-    site.write({"shop": small}, vault=OFFSITE, more=NOTIFY)
-    people.status = 403
+def test_rejected_test_notification_fails_without_leaking_the_url(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/token-0123456789abcdef"
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    receiver.status = 403
     refused = site.run("notify", "--test", expect=1)
     assert "notify.urls.0" in refused.err
     assert "0123456789abcdef" not in refused.out + refused.err
-    people.status = 200
+    receiver.status = 200
     site.run("notify", "--test")
-    assert "a test notification" in _drain_messages(people)[-1][1]
+    assert "a test notification" in _drain_messages(receiver)[-1][1]
 
 
-def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     with site.start("metrics", "--serve", "0", "--every", "1") as served:
         assert served.stderr is not None
-        listening = re.search(r"port (\d+)", served.stderr.readline())
-        assert listening is not None
-        address = f"http://127.0.0.1:{listening[1]}/metrics"
+        port_match = re.search(r"port (\d+)", served.stderr.readline())
+        assert port_match is not None
+        address = f"http://127.0.0.1:{port_match[1]}/metrics"
         assert _sample_value(_scrape(address), "drkit_points") == 1
         site.run("backup")
         while _sample_value(_scrape(address), "drkit_points") != 2:  # bounded by the test's timeout

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from drkit.lab.storage_box_server import BorgServer
 
 
-BULKY = """
+LARGE_TABLE_SQL = """
 create table bulky (id int, content text);
 select setseed(0.5);
 insert into bulky select g, (select string_agg(md5(random()::text || g || h), '') from generate_series(1, 200) h)
@@ -32,13 +32,13 @@ insert into bulky select g, (select string_agg(md5(random()::text || g || h), ''
 """About 20 MB that do not compress away."""
 
 
-def ssh_options(box: BorgServer, known_hosts: Path | None = None) -> str:
+def ssh_options(borg_server: BorgServer, known_hosts: Path | None = None) -> str:
     """Return the vault's SSH settings for this Storage Box."""
-    return f", ssh: {{key: {box.key}, known_hosts: {known_hosts or box.known_hosts}}}"
+    return f", ssh: {{key: {borg_server.key}, known_hosts: {known_hosts or borg_server.known_hosts}}}"
 
 
-def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     (site.path / "passphrase").write_text("not the right one\n")
     for command in (["backup"], ["points"], ["verify"], ["restore", "--into", "out"]):
@@ -47,12 +47,14 @@ def test_wrong_passphrase_exits_12_and_is_not_printed(site: Site, small: str) ->
     site.run("check", expect=12)
 
 
-def test_unknown_host_key_is_shown_and_can_be_accepted(site: Site, small: str, box: BorgServer) -> None:
+def test_unknown_host_key_is_shown_and_can_be_accepted(
+    site: Site, small_database: str, borg_server: BorgServer
+) -> None:
     known_hosts = site.path / "hosts"
-    site.write({"shop": small}, url=box.url("db"), vault=ssh_options(box, known_hosts))
+    site.write({"shop": small_database}, url=borg_server.url("db"), vault=ssh_options(borg_server, known_hosts))
     result = site.run("backup", expect=10)
     fingerprint = subprocess.run(
-        ["ssh-keygen", "-lf", str(box.directory / "host_key.pub")], capture_output=True, text=True, check=True
+        ["ssh-keygen", "-lf", str(borg_server.directory / "host_key.pub")], capture_output=True, text=True, check=True
     ).stdout.split()[1]
     assert "unknown" in result.err
     assert f"drkit check --accept-host-key {fingerprint}" in result.err
@@ -62,10 +64,12 @@ def test_unknown_host_key_is_shown_and_can_be_accepted(site: Site, small: str, b
     site.run("backup")
 
 
-def test_changed_host_key_is_refused_with_both_fingerprints(site: Site, small: str, box: BorgServer) -> None:
-    site.write({"shop": small}, url=box.url("db"), vault=ssh_options(box))
+def test_changed_host_key_is_refused_with_both_fingerprints(
+    site: Site, small_database: str, borg_server: BorgServer
+) -> None:
+    site.write({"shop": small_database}, url=borg_server.url("db"), vault=ssh_options(borg_server))
     site.run("backup")
-    box.replace_host_key()
+    borg_server.replace_host_key()
     result = site.run("backup", expect=10)
     assert "has changed" in result.err
     assert "offered now: SHA256:" in result.err
@@ -75,14 +79,14 @@ def test_changed_host_key_is_refused_with_both_fingerprints(site: Site, small: s
     site.run("points")
 
 
-def test_unreachable_vault_exits_10(site: Site, small: str, box: BorgServer) -> None:
-    site.write({"shop": small}, url=box.url("db", port=free_port()), vault=ssh_options(box))
+def test_unreachable_vault_exits_10(site: Site, small_database: str, borg_server: BorgServer) -> None:
+    site.write({"shop": small_database}, url=borg_server.url("db", port=free_port()), vault=ssh_options(borg_server))
     for command in ("backup", "points", "verify", "check"):
         site.run(command, expect=10)
 
 
-def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("points", expect=10)
     site.run("backup")
     site.vault.rename(site.path / "moved")
@@ -92,27 +96,29 @@ def test_missing_repository_is_an_error_and_is_not_recreated(site: Site, small: 
 
 
 def test_full_vault_seals_nothing_and_a_smaller_backup_succeeds(
-    site: Site, database: Callable[..., str], small: str, lab_directory: Path
+    site: Site, database: Callable[..., str], small_database: str, lab_directory: Path
 ) -> None:
-    bulky = database(BULKY + "insert into bulky select id, reverse(content) from bulky;")
+    bulky = database(LARGE_TABLE_SQL + "insert into bulky select id, reverse(content) from bulky;")
     directory = lab_directory / "full"
     directory.mkdir()
     with run_borg_server(directory, quota="10M") as box:
-        site.write({"shop": small, "bulky": bulky}, url=box.url("db"), vault=ssh_options(box))
+        site.write({"shop": small_database, "bulky": bulky}, url=box.url("db"), vault=ssh_options(box))
         result = site.run("backup", expect=3)
         assert "full" in result.err
         assert "nothing was sealed" in result.err
         assert site.points() == []
-        site.write({"shop": small}, url=box.url("db"), vault=ssh_options(box))
+        site.write({"shop": small_database}, url=box.url("db"), vault=ssh_options(box))
         site.run("backup")
         site.run("verify", "--deep")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system needs root")
 @pytest.mark.parametrize("full", ["state", "state/drkit/borg/.cache"])
-def test_full_local_disk_is_not_a_full_vault(site: Site, small: str, box: BorgServer, full: str) -> None:
+def test_full_local_disk_is_not_a_full_vault(
+    site: Site, small_database: str, borg_server: BorgServer, full: str
+) -> None:
     """The user is told to make room on this machine, not to prune good backups."""
-    site.write({"shop": small}, url=box.url("db"), vault=ssh_options(box))
+    site.write({"shop": small_database}, url=borg_server.url("db"), vault=ssh_options(borg_server))
     (site.path / full).mkdir(parents=True)
     site.wrapper = ("unshare", "--mount", "sh", "-ec", f'mount -t tmpfs -o size=4k none {full}; exec "$@"', "sh")
     result = site.run("backup", expect=16)
@@ -121,20 +127,22 @@ def test_full_local_disk_is_not_a_full_vault(site: Site, small: str, box: BorgSe
 
 
 def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
-    site: Site, database: Callable[..., str], box: BorgServer
+    site: Site, database: Callable[..., str], borg_server: BorgServer
 ) -> None:
-    bulky = database(BULKY)
-    with cutting_proxy(box.port) as proxy:
+    bulky = database(LARGE_TABLE_SQL)
+    with cutting_proxy(borg_server.port) as proxy:
         known_hosts = site.path / "hosts"
-        key = (box.directory / "host_key.pub").read_text().split()
+        key = (borg_server.directory / "host_key.pub").read_text().split()
         known_hosts.write_text(f"[127.0.0.1]:{proxy.port} {key[0]} {key[1]}\n")
-        site.write({"bulky": bulky}, url=box.url("db", port=proxy.port), vault=ssh_options(box, known_hosts))
+        site.write(
+            {"bulky": bulky}, url=borg_server.url("db", port=proxy.port), vault=ssh_options(borg_server, known_hosts)
+        )
         proxy.cut_after(3_000_000)
         result = site.run("backup", "--json", expect=3)
         assert proxy.cuts > 0
         error = json.loads(result.out)["error"]
         assert "nothing was sealed" in error["message"]
-        assert error["passes"]  # the scheduler retries this error
+        assert error["transient"]  # the scheduler retries this error
         proxy.heal()
         assert site.points() == []
         site.run("backup")
@@ -143,28 +151,33 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
 
 
 def test_restore_retries_after_a_lost_connection(
-    site: Site, database: Callable[..., str], absent: Callable[..., str], box: BorgServer
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str], borg_server: BorgServer
 ) -> None:
-    restored = absent()
-    with cutting_proxy(box.port) as proxy:
+    restored = absent_database()
+    with cutting_proxy(borg_server.port) as proxy:
         known_hosts = site.path / "hosts"
-        key = (box.directory / "host_key.pub").read_text().split()
+        key = (borg_server.directory / "host_key.pub").read_text().split()
         known_hosts.write_text(f"[127.0.0.1]:{proxy.port} {key[0]} {key[1]}\n")
-        vault = ssh_options(box, known_hosts)
-        site.write({"b": database(BULKY)}, targets={"b": restored}, url=box.url("db", port=proxy.port), vault=vault)
+        vault = ssh_options(borg_server, known_hosts)
+        site.write(
+            {"b": database(LARGE_TABLE_SQL)},
+            targets={"b": restored},
+            url=borg_server.url("db", port=proxy.port),
+            vault=vault,
+        )
         site.run("backup")
         proxy.cut_after(3_000_000, downstream=True)
-        restoring = site.start("restore", "--to", "spare", "--json")
-        until(lambda: proxy.cuts > 0 or restoring.poll() is not None)
+        restore_process = site.start("restore", "--to", "spare", "--json")
+        until(lambda: proxy.cuts > 0 or restore_process.poll() is not None)
         proxy.heal()
-        result = finish(restoring)
+        result = finish(restore_process)
     assert result.status == 0, result
     assert "trying again" in result.err
-    assert result.json()["proofs_equal"] is True
+    assert result.json()["verified"] is True
 
 
-def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     environment = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_BASE_DIR": str(site.path / "other-borg")}
     environment["BORG_RELOCATED_REPO_ACCESS_IS_OK"] = "yes"
@@ -183,8 +196,8 @@ def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small: 
     site.run("backup")
 
 
-def test_lock_of_a_dead_process_is_taken_over(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_lock_of_a_dead_process_is_taken_over(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     environment = {**site.env(), "BORG_PASSPHRASE": PASSPHRASE, "BORG_BASE_DIR": str(site.path / "other-borg")}
     environment["BORG_RELOCATED_REPO_ACCESS_IS_OK"] = "yes"
@@ -199,7 +212,7 @@ def test_lock_of_a_dead_process_is_taken_over(site: Site, small: str) -> None:
 
 
 def test_concurrent_backup_times_out_and_names_the_lock_holder(site: Site, database: Callable[..., str]) -> None:
-    bulky = database(BULKY)
+    bulky = database(LARGE_TABLE_SQL)
     site.write({"bulky": bulky})
     with site.connect(bulky) as blocker:
         # An exclusive table lock blocks the first run.
@@ -214,8 +227,8 @@ def test_concurrent_backup_times_out_and_names_the_lock_holder(site: Site, datab
     assert finish(first).status == 0
 
 
-def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     name = next(name for name in site.archives() if name.endswith(".point"))
     comment = json.loads(site.borg("info", "--json", f"::{name}").out)["archives"][0]["comment"]
@@ -231,8 +244,8 @@ def test_tampered_descriptor_is_neither_shown_nor_restored(site: Site, small: st
     site.run("restore", "--into", "out", expect=13)
 
 
-def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     name = next(name for name in site.archives() if name.endswith(".point"))
     comment = json.loads(site.borg("info", "--json", f"::{name}").out)["archives"][0]["comment"]
@@ -251,9 +264,9 @@ def test_tampered_summary_is_listed_as_a_problem_instead_of_a_point(site: Site, 
 
 
 def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
-    site: Site, small: str, absent: Callable[..., str]
+    site: Site, small_database: str, absent_database: Callable[..., str]
 ) -> None:
-    site.write({"shop": small}, targets={"shop": absent()})
+    site.write({"shop": small_database}, targets={"shop": absent_database()})
     site.run("backup")
     site.run("backup")
     newest, older = site.points()
@@ -265,14 +278,14 @@ def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     assert older["complete"] is True
     site.run("verify", expect=13)
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
-    point_by_source = {entry["source"]: entry["point"] for entry in plan["draws_on"]}
+    point_by_source = {entry["source"]: entry["point"] for entry in plan["sources"]}
     assert point_by_source["database/shop"] == older["id"]
     assert plan["warnings"]
     site.run("restore", "--to", "spare", "--point", newest["id"], expect=16)
 
 
-def test_replaced_archive_makes_the_point_incomplete(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_replaced_archive_makes_the_point_incomplete(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     victim = next(source["archive"] for source in site.points()[0]["sources"] if source["name"] == "database/shop")
     (site.path / "database.dump").write_bytes(b"PGDMP something else")
@@ -286,7 +299,7 @@ def test_replaced_archive_makes_the_point_incomplete(site: Site, small: str) -> 
 def test_flipped_bit_fails_every_kind_of_verification(
     site: Site, database: Callable[..., str], command: list[str]
 ) -> None:
-    site.write({"bulky": database(BULKY)})
+    site.write({"bulky": database(LARGE_TABLE_SQL)})
     site.run("backup")
     segment = max((site.vault / "data").rglob("*"), key=lambda path: path.stat().st_size if path.is_file() else 0)
     with segment.open("r+b") as file:
@@ -298,8 +311,8 @@ def test_flipped_bit_fails_every_kind_of_verification(
     site.run(*command, expect=13)
 
 
-def test_points_stay_ordered_when_the_clock_goes_back(site: Site, small: str) -> None:
-    site.write({"shop": small})
+def test_points_stay_ordered_when_the_clock_goes_back(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
     site.run("backup")
     first = site.points()[0]["id"]
     shifted = site.path / "shifted"

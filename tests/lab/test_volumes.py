@@ -100,7 +100,7 @@ def with_second_vault(text: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def lost(
+def lost_cluster(
     lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[LostCluster]:
     """Back up a cluster with a volume to two vaults, then destroy its nodes and the first vault."""
@@ -140,20 +140,22 @@ def populate_volume(lab: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("mode", ["etcd", "manifests"])
-def test_volume_is_restored_and_verified_before_its_workload_resumes(lost: LostCluster, mode: str) -> None:
-    known_hosts = lost.site.path / "spare_hosts"
-    with spare_machines(lost.engine, lost.topology, lost.lab, known_hosts, workload=False) as addresses:
-        lost.site.config.write_text(with_second_vault(render_config(lost.lab, addresses)))
-        report = lost.restore("--mode", mode, "--old-is-dead")
+def test_volume_is_restored_and_verified_before_its_workload_resumes(lost_cluster: LostCluster, mode: str) -> None:
+    known_hosts = lost_cluster.site.path / "spare_hosts"
+    with spare_machines(
+        lost_cluster.engine, lost_cluster.topology, lost_cluster.lab, known_hosts, workload=False
+    ) as addresses:
+        lost_cluster.site.config.write_text(with_second_vault(render_config(lost_cluster.lab, addresses)))
+        report = lost_cluster.restore("--mode", mode, "--old-is-dead")
         assert {step["status"] for step in report["steps"]} == {"done"}
         order = [step["id"] for step in report["steps"]]
         assert order.index(f"load-volume {NAMESPACE}/{NAME}") < order.index(f"verify-volume {NAMESPACE}/{NAME}")
         assert order.index(f"verify-volume {NAMESPACE}/{NAME}") < order.index("resume-workloads")
         assert not [warning for warning in report["warnings"] if "will be empty" in str(warning)]
-        (volume,) = lost.items("persistentvolumes")
+        (volume,) = lost_cluster.items("persistentvolumes")
         (host,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"]
         assert host in SPARES
-        container = extra_nodes.find_member(lost.engine, lost.topology, host)
+        container = extra_nodes.find_member(lost_cluster.engine, lost_cluster.topology, host)
         assert container is not None
         output = run_script(str(container.name), _READ, volume_path(volume)).split()
         assert output[:7] == ["of", "a", "user", "1234:5678", "640", "2", str((1 << 30) + 3)]
@@ -163,7 +165,7 @@ def test_volume_is_restored_and_verified_before_its_workload_resumes(lost: LostC
             lambda: (
                 [
                     obj["status"].get("readyReplicas")
-                    for obj in lost.items("deployments")
+                    for obj in lost_cluster.items("deployments")
                     if obj["metadata"]["name"] == "media"
                 ]
                 == [1]

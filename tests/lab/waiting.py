@@ -21,6 +21,6 @@ def until(condition: Callable[[], object], seconds: float = _SECONDS, every: flo
     """
     started = time.monotonic()
     while not condition():
-        assert time.monotonic() < started + seconds, f"the condition did not come true within {seconds:.0f} s"
+        assert time.monotonic() < started + seconds, f"the condition was not met within {seconds:.0f} s"
         time.sleep(every)
     return time.monotonic() - started

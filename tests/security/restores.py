@@ -69,6 +69,6 @@ def website(status: int = 200, address: str = "127.0.0.1") -> Iterator[str]:
             server.shutdown()
 
 
-def reconfigured(ground: Infrastructure, **keys: Any) -> Infrastructure:
+def reconfigured(infrastructure: Infrastructure, **keys: Any) -> Infrastructure:
     """Return the restore's state with top-level configuration keys replaced."""
-    return replace(ground, context=replace(ground.context, config=ground.context.config.model_copy(update=keys)))
+    return replace(infrastructure, context=replace(infrastructure.context, config=infrastructure.context.config.model_copy(update=keys)))

@@ -45,4 +45,4 @@ def _restrict(restrictions: list[str]) -> None:
 
 if __name__ == "__main__":
     _restrict(sys.argv[1].split(","))
-    os.execvp(sys.argv[2], sys.argv[2:])  # noqa: S606 - no shell is wanted
+    os.execvp(sys.argv[2], sys.argv[2:])  # noqa: S606 - runs without a shell on purpose

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 def rows(**tables: int) -> dict[str, Any]:
     """Return the content of a backup of one database whose tables have these row counts."""
     counts = {f"public.{name}": {"rows": count} for name, count in tables.items()}
-    return {"database/shop": {"proof": {"tables": counts}}}
+    return {"database/shop": {"fingerprint": {"tables": counts}}}
 
 
 @dataclass(frozen=True)
@@ -102,10 +102,10 @@ class Simulation:
             self.clock.advance(days=1)
         return ids
 
-    def catalogue(self) -> catalog.Catalog:
+    def read_catalog(self) -> catalog.Catalog:
         """Read the vault."""
         return catalog.read_catalog("shop", self.vaults, load_verifier(self.config))
 
     def ids(self) -> list[str]:
         """Return the ids of the points in the vault, newest first."""
-        return [point.id for point in self.catalogue().points]
+        return [point.id for point in self.read_catalog().points]

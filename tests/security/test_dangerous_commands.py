@@ -166,11 +166,11 @@ def test_a_rehearsal_that_became_production_is_kept(user: User, option: str) -> 
 
 def test_a_kept_rehearsal_does_not_stop_the_reaper(user: User) -> None:
     """Other expired rehearsals cost money, and are still removed."""
-    kept = user.restored(expires=EXPIRED)
+    retained = user.restored(expires=EXPIRED)
     other = user.restored(expires=EXPIRED, restore="20250301t050000z-def456")
-    user.configure(server=kept.name)
+    user.configure(server=retained.name)
     user.run("--reap", expect=14)
-    assert (user.has(kept), user.has(other)) == (True, False)
+    assert (user.has(retained), user.has(other)) == (True, False)
 
 
 def test_giving_up_the_old_cluster_requires_the_name(user: User) -> None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from drkit.postgres.database_access import DumpSource
     from tests.lab.site import Site
 
-    Reach = Callable[[str], DumpSource]
+    DatabaseRoute = Callable[[str], DumpSource]
 
 # The trap writes to the server's log, which works in read-only transactions and survives a rollback.
 TRAP = """
@@ -90,7 +90,7 @@ class Attacker:
     log: Path
     log_start: int
 
-    def own(self, script: str, name: str | None = None) -> str:
+    def create_trapped_database(self, script: str, name: str | None = None) -> str:
         """Create a database with the trap, and run a script in it as its owner."""
         name = self.create_database(name=name)
         with self.postgres.dsn("postgres").connect() as server:
@@ -103,7 +103,7 @@ class Attacker:
         with self.postgres.dsn(database, user="mallory", password="mallory").connect() as connection:
             connection.execute(script.replace("{database}", quote_identifier(database)))
 
-    def sprung(self) -> list[str]:
+    def triggered_traps(self) -> list[str]:
         """Return a line for each time that the trap ran in another user's session."""
         lines = self.log.read_bytes()[self.log_start :].decode(errors="replace").splitlines()
         return [line for line in lines if "LOG:  trap sprung" in line]
@@ -127,7 +127,7 @@ def attacker(roles: None, postgres: LabPostgres, database: Callable[..., str], l
 
 
 @pytest.fixture(params=["superuser", "backup user", "pod"])
-def reach(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path) -> Reach:
+def route(request: pytest.FixtureRequest, postgres: LabPostgres, lab_directory: Path) -> DatabaseRoute:
     """Return each of the routes by which drkit reaches a database."""
     if request.param == "pod":
         pod: Any = LocalPod(postgres, lab_directory / "postgres")
@@ -146,30 +146,30 @@ def _back_up(access: DumpSource, *, content: bool) -> dict[str, Any]:
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
-        return dict(running.facts().proof["tables"])
+        return dict(running.facts().fingerprint["tables"])
 
 
 def test_trap_springs_in_an_ordinary_session(attacker: Attacker, postgres: LabPostgres) -> None:
     """Counting rows is enough to run the owner's code, and these tests notice it."""
-    with postgres.dsn(attacker.own(TABLES + ATTACKS["index expression"])).connect() as connection:
+    with postgres.dsn(attacker.create_trapped_database(TABLES + ATTACKS["index expression"])).connect() as connection:
         connection.execute("select pg_catalog.count(*) from only public.item")
-    assert attacker.sprung()
+    assert attacker.triggered_traps()
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_backup_runs_no_code_of_the_owner(attacker: Attacker, reach: Reach, attack: str) -> None:
+def test_backup_runs_no_code_of_the_owner(attacker: Attacker, route: DatabaseRoute, attack: str) -> None:
     """The backup sees all rows and calls no function of the owner, with or without checksums."""
-    access = reach(attacker.own(TABLES + ATTACKS[attack]))
+    access = route(attacker.create_trapped_database(TABLES + ATTACKS[attack]))
     for content in (False, True):
         assert _back_up(access, content=content)["public.item"]["rows"] == 3
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
 def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> None:
     """A pooler passes no start-up options on, and the session is protected all the same."""
-    with pooler(postgres.dsn(attacker.own(SHADOWED_BUILTINS)), by_transaction=False) as dsn, dsn.connect() as session:
+    with pooler(postgres.dsn(attacker.create_trapped_database(SHADOWED_BUILTINS)), by_transaction=False) as dsn, dsn.connect() as session:
         system_catalog.read_output_settings(session)
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
 DECOY = """create table {name} (last_value int8, is_called bool);
@@ -201,39 +201,39 @@ def test_swap_springs_the_trap_without_locks(
 ) -> None:
     if postgres.major >= 18:
         pytest.skip("pg_dump 18 reads sequences by OID")
-    name = attacker.own(SHOP)
+    name = attacker.create_trapped_database(SHOP)
     monkeypatch.setattr(name_locks, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
     with pytest.raises(SourceFailed, match="returned 0 rows"):  # too late: the query has been planned
         _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
-    assert attacker.sprung()
+    assert attacker.triggered_traps()
 
 
 @pytest.mark.parametrize("swap", SWAPS)
 def test_relation_replaced_after_the_snapshot(
-    attacker: Attacker, reach: Reach, monkeypatch: pytest.MonkeyPatch, swap: str
+    attacker: Attacker, route: DatabaseRoute, monkeypatch: pytest.MonkeyPatch, swap: str
 ) -> None:
     """Names come from the snapshot but resolve to the newest object. The backup notices, and starts again."""
-    name = attacker.own(TABLES + SHOP)
+    name = attacker.create_trapped_database(TABLES + SHOP)
     _interfere(monkeypatch, name_locks, "lock_names", lambda: attacker.run(name, SWAPS[swap]))
     with pytest.raises(dump.TablesBusy):
-        _back_up(reach(name), content=False)
-    assert attacker.sprung() == []
+        _back_up(route(name), content=False)
+    assert attacker.triggered_traps() == []
 
 
-def test_names_stay_locked_while_pg_dump_runs(attacker: Attacker, reach: Reach) -> None:
-    name = attacker.own(TABLES + SHOP)
-    access = reach(name)
+def test_names_stay_locked_while_pg_dump_runs(attacker: Attacker, route: DatabaseRoute) -> None:
+    name = attacker.create_trapped_database(TABLES + SHOP)
+    access = route(name)
     with closing(dump.start_dump(access, content=False)):
         for swap, script in SWAPS.items():
             if swap != "schema" or "archivist" not in access.display_name:  # only a superuser can lock a schema
                 with pytest.raises(psycopg.errors.LockNotAvailable):
                     attacker.run(name, "set lock_timeout = '20ms';" + script)
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
-def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attacker, reach: Reach) -> None:
+def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attacker, route: DatabaseRoute) -> None:
     """The index is not in the snapshot, but the planner evaluates it."""
-    name = attacker.own("""create materialized view stored as select 1 as id;
+    name = attacker.create_trapped_database("""create materialized view stored as select 1 as id;
         create function climb() returns int immutable language plpgsql as $$ begin
             begin perform set_config('role', 'none', false); exception when others then null; end;
             begin perform set_config('session_authorization', session_user, false);
@@ -241,25 +241,25 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
             if current_user <> 'mallory' then perform public.trap(); end if;
             return 0;
         end $$""")
-    with closing(dump.start_dump(reach(name), content=False)) as running:
+    with closing(dump.start_dump(route(name), content=False)) as running:
         attacker.run(name, "create index on stored ((id + climb()))")
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
-        digest = running.facts().proof["materialized_views"]["public.stored"]
+        digest = running.facts().fingerprint["materialized_views"]["public.stored"]
     assert (digest is None) == ("archivist" in running.access.display_name)
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
-def test_names_and_rows_are_only_data(attacker: Attacker, reach: Reach, postgres: LabPostgres, tmp_path: Path) -> None:
+def test_names_and_rows_are_only_data(attacker: Attacker, route: DatabaseRoute, postgres: LabPostgres, tmp_path: Path) -> None:
     """Names are neither connection strings nor psql commands, and every route gives the same fingerprint."""
     table = quote_identifier("x\"; :ERROR %s '\n\\q\n")
     script = f"""create table {table} ({table} text); create table bare (); insert into bare default values;
         insert into {table} values ('\\.'), (E'\\n\\\\! touch {tmp_path}/ran\\r'), (null), (repeat('x', 200000))"""
-    name = attacker.own(script, name="host=/none dbname='postgres' \\")
+    name = attacker.create_trapped_database(script, name="host=/none dbname='postgres' \\")
     as_owner = NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ())
     for content in (False, True):
-        tables = _back_up(reach(name), content=content)
+        tables = _back_up(route(name), content=content)
         assert {key: value["rows"] for key, value in tables.items()} == {f"public.{table}": 4, "public.bare": 1}
         assert tables == _back_up(as_owner, content=content)
     assert list(tmp_path.iterdir()) == []
@@ -267,7 +267,7 @@ def test_names_and_rows_are_only_data(attacker: Attacker, reach: Reach, postgres
 
 def test_row_security_cannot_hide_rows(attacker: Attacker, postgres: LabPostgres) -> None:
     """If a policy applies to the backup's user, the backup fails instead of storing a subset."""
-    name = attacker.own(TABLES + ATTACKS["row security"])
+    name = attacker.create_trapped_database(TABLES + ATTACKS["row security"])
     with pytest.raises(SourceFailed, match="row-level security"):
         _back_up(
             NetworkDatabase(_configured(postgres, name, user="mallory", password="mallory"), None, ()), content=False
@@ -276,24 +276,24 @@ def test_row_security_cannot_hide_rows(attacker: Attacker, postgres: LabPostgres
 
 def test_role_setting_does_not_strip_passwords_from_globals(attacker: Attacker, postgres: LabPostgres) -> None:
     """The roles of the entire server are dumped through one database, whose owner cannot degrade that dump."""
-    name = attacker.own(SHADOWED_BUILTINS + "alter database {database} set role = mallory")
+    name = attacker.create_trapped_database(SHADOWED_BUILTINS + "alter database {database} set role = mallory")
     with GlobalsSource("globals/shop", (_configured(postgres, name),), ()).open() as stream:
         assert stream.details()["passwords"]
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
 def test_datastore_query_uses_builtin_operators(attacker: Attacker, postgres: LabPostgres) -> None:
     """The table of k3s is found through the database's search path; operators are not."""
     kine = "create table kine as select 7 as id, '/bootstrap/a'::text as name, 0 as deleted;"
-    name = attacker.own(kine + SHADOWED_BUILTINS)
+    name = attacker.create_trapped_database(kine + SHADOWED_BUILTINS)
     assert _query_kine(_configured(postgres, name)) == (7, ("/bootstrap/a",))
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []
 
 
-def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absent: Callable[..., str]) -> None:
+def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absent_database: Callable[..., str]) -> None:
     """Check, backup, restore and the preflight against the restored database all avoid the traps."""
-    name = attacker.own(TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings")))
-    site.write({"shop": name}, targets={"shop": absent()}, more="proofs: content")
+    name = attacker.create_trapped_database(TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings")))
+    site.write({"shop": name}, targets={"shop": absent_database()}, extra_yaml="proofs: content")
     site.run("backup")
     assert "dumped with" in site.run("check", "--json", expect=None).out
     # Constraints would run during the load, which drkit cannot prevent.
@@ -301,4 +301,4 @@ def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absen
     assert "loading database/shop runs code of the database's owners" in plan.out
     assert "runs code of the database's owners" in site.run("restore", "--to", "spare").err
     site.run("restore", "--to", "spare", expect=14)
-    assert attacker.sprung() == []
+    assert attacker.triggered_traps() == []

@@ -49,28 +49,28 @@ def api(tmp_path: Path) -> Iterator[HetznerStandIn]:
 
 
 @pytest.fixture
-def begun(api: HetznerStandIn, tmp_path: Path) -> Restore:
+def started_restore(api: HetznerStandIn, tmp_path: Path) -> Restore:
     """Begin the restore of a cluster behind a jump host, without permission to power the old servers off."""
     started = start_restore(api, tmp_path, 22)
     infrastructure = reconfigured(started.shared, cluster=PRIVATE)
     return replace(started, shared=with_options(infrastructure, switch_off=False))
 
 
-def test_servers_missing_from_another_project_are_not_dead(api: HetznerStandIn, begun: Restore) -> None:
+def test_servers_missing_from_another_project_are_not_dead(api: HetznerStandIn, started_restore: Restore) -> None:
     """Only the project that the old servers were in can confirm that they are deleted."""
     with serve_api(MemoryBackend(), TOKEN) as other, pytest.raises(PreflightFailed, match="cannot determine"):
-        replace(begun.shared, provider=fast_provider(other)).require_old_cluster_dead({})
+        replace(started_restore.shared, provider=fast_provider(other)).require_old_cluster_dead({})
     old_cluster.delete_resources(api, "servers")
-    begun.shared.require_old_cluster_dead({})
+    started_restore.shared.require_old_cluster_dead({})
 
 
 @pytest.mark.parametrize("target_address", ["127.0.0.9", "203.0.113.6"], ids=["spare host", "reinstalled server"])
-def test_a_timeout_without_a_route_is_not_death(begun: Restore, target_address: str) -> None:
-    """A worker that this machine has no route to may be alive, even if the control plane is known to be gone."""
+def test_a_timeout_without_a_route_is_not_death(started_restore: Restore, target_address: str) -> None:
+    """A worker that this machine has no route to may be alive, even if the control plane is known to be down."""
     cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="203.0.113.6")])
     worker = {"name": "k3s-w1", "addresses": [{"type": "InternalIP", "address": UNROUTED}]}
     infrastructure = replace(
-        reconfigured(begun.shared, cluster=cluster),
+        reconfigured(started_restore.shared, cluster=cluster),
         provider=SshProvider({"k3s-mgr": target_address}),
         topology={"nodes": [worker]},
     )
@@ -80,56 +80,56 @@ def test_a_timeout_without_a_route_is_not_death(begun: Restore, target_address: 
 
 
 @pytest.mark.parametrize("step", ["fence", "balancer", "dns"])
-def test_an_answering_health_url_stops_the_cutover(api: HetznerStandIn, begun: Restore, step: str) -> None:
+def test_an_answering_health_url_stops_the_cutover(api: HetznerStandIn, started_restore: Restore, step: str) -> None:
     """The servers in the backup are deleted, but some cluster serves the users: traffic is not moved."""
     old_cluster.delete_resources(api, "servers")
     before = old_cluster.project_state(api)
     with website() as url:
-        cutover = CutoverSteps(reconfigured(begun.shared, health=[HealthUrl(url=url)]), timeout=0.2)
+        cutover = CutoverSteps(reconfigured(started_restore.shared, health=[HealthUrl(url=url)]), timeout=0.2)
         with pytest.raises(PreflightFailed, match=f"not dead.*{url}"):
-            getattr(cutover, step)(begun.call(step))
+            getattr(cutover, step)(started_restore.call(step))
     assert old_cluster.project_state(api) == before
 
 
-def test_only_gateway_errors_count_as_no_answer(api: HetznerStandIn, begun: Restore) -> None:
+def test_only_gateway_errors_count_as_no_answer(api: HetznerStandIn, started_restore: Restore) -> None:
     """An application that reports an error is running. A load balancer without targets is not the cluster."""
     old_cluster.delete_resources(api, "servers")
     with website(500) as url, pytest.raises(PreflightFailed, match="not dead"):
-        reconfigured(begun.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead({})
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead({})
     with website(503) as url:
-        reconfigured(begun.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead({})
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead({})
 
 
-def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStandIn, begun: Restore) -> None:
+def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStandIn, started_restore: Restore) -> None:
     """Minutes pass between fencing and the DNS change, so the old cluster is checked again."""
-    cutover = CutoverSteps(with_options(begun.shared, switch_off=True))
-    begun.results["fence"] = cutover.fence(begun.call("fence"))
+    cutover = CutoverSteps(with_options(started_restore.shared, switch_off=True))
+    started_restore.results["fence"] = cutover.fence(started_restore.call("fence"))
     old_cluster.not_none(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.project_state(api)
     with pytest.raises(PreflightFailed, match="k3s-w1: running"):
-        cutover.dns(begun.call("dns"))
+        cutover.dns(started_restore.call("dns"))
     assert old_cluster.project_state(api) == before
 
 
-def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, begun: Restore) -> None:
+def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, started_restore: Restore) -> None:
     """The new cluster answers at its own addresses, and through a CDN once it has taken over the load balancer."""
     old_cluster.delete_resources(api, "servers")
-    with website(address=begun.results["server k3s-w1"]["address"]) as url:
-        reconfigured(begun.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead(begun.results)
+    with website(address=started_restore.results["server k3s-w1"]["address"]) as url:
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead(started_restore.results)
     with website() as cdn:
-        infrastructure = reconfigured(begun.shared, health=[HealthUrl(url=cdn)])
+        infrastructure = reconfigured(started_restore.shared, health=[HealthUrl(url=cdn)])
         infrastructure.require_old_cluster_dead(
-            {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "adopted"}}
+            {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "adopted"}}
         )
         with pytest.raises(PreflightFailed, match="not dead"):
             infrastructure.require_old_cluster_dead(
-                {**begun.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "made"}}
+                {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "created"}}
             )
-        replace(infrastructure, started_steps=frozenset({"dns"})).require_old_cluster_dead(begun.results)
+        replace(infrastructure, started_steps=frozenset({"dns"})).require_old_cluster_dead(started_restore.results)
 
 
 @pytest.mark.parametrize("jump", [True, False], ids=["jump host", "forwarded port"])
-def test_the_new_api_is_reached_through_ssh(begun: Restore, tmp_path: Path, *, jump: bool) -> None:
+def test_the_new_api_is_reached_through_ssh(started_restore: Restore, tmp_path: Path, *, jump: bool) -> None:
     """Seen from here, the new server's private address belongs to the live control plane, which gets no request."""
     with ExitStack() as stack:
         new = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -138,12 +138,12 @@ def test_the_new_api_is_reached_through_ssh(begun: Restore, tmp_path: Path, *, j
         host = stack.enter_context(shell_host())
         node = SshNode("new-1", "127.0.0.1", host_ssh_settings(host))
         stack.callback(node.close)
-        machines = stack.enter_context(begun.shared.machines)
+        machines = stack.enter_context(started_restore.shared.machines)
         machines.ssh = SshConfig(jump="bastion", known_hosts=host.known_hosts) if jump else SshConfig(port=2222)
-        begun.results["server k3s-mgr"]["address"] = "127.0.0.2"
+        started_restore.results["server k3s-mgr"]["address"] = "127.0.0.2"
         setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
         setups = cast("Any", SimpleNamespace(for_node=lambda *_: setup))
-        route = cluster_restore._api_host_locator(begun.shared.context, machines, setups, stack)(begun.call("labels"))
+        route = cluster_restore._api_host_locator(started_restore.shared.context, machines, setups, stack)(started_restore.call("labels"))
         route = replace(route, node=node)
         server = urlsplit(cluster_api.open_api_access(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))

@@ -35,7 +35,7 @@ LIST_ACCESSIBLE = r'find "$@" -mindepth 1 \( -writable -o -type f -readable \) !
 def attack(script: str, *arguments: object) -> str:
     """Run a shell script as the attacker and return its output."""
     argv = ["bash", "-c", script, "attack", *map(str, arguments)]
-    done = subprocess.run(
+    result = subprocess.run(
         argv,
         user=ATTACKER,
         group=ATTACKER,
@@ -46,7 +46,7 @@ def attack(script: str, *arguments: object) -> str:
         timeout=60,
         check=False,
     )
-    return done.stdout.decode(errors="replace")
+    return result.stdout.decode(errors="replace")
 
 
 @pytest.fixture
@@ -59,14 +59,14 @@ def site(lab_directory: Path, postgres: LabPostgres) -> Site:
     return Site(path, postgres, {"TMPDIR": str(path / "tmp")})
 
 
-def test_running_backup_exposes_nothing(site: Site, box: BorgServer, small: str) -> None:
-    """Process lists, the SSH socket, temporary files and state are closed, even in directories made by hand."""
-    site.write({"shop": small}, url=box.url("db"), vault=f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}")
+def test_running_backup_exposes_nothing(site: Site, borg_server: BorgServer, small_database: str) -> None:
+    """Process lists, the SSH socket, temporary files and state are private, even in user-created directories."""
+    site.write({"shop": small_database}, url=borg_server.url("db"), vault=f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}")
     directories = [site.path / name for name in ("tmp", "state/drkit", "cache/drkit")]
     for directory in directories[1:]:
         directory.mkdir(mode=0o755, parents=True)
     waiting = "select from pg_locks where not granted"
-    with site.connect(small) as blocker, blocker.transaction():
+    with site.connect(small_database) as blocker, blocker.transaction():
         blocker.execute("lock table customer")
         backup = site.start("backup")
         until(lambda: blocker.execute(waiting).rowcount > 0, 100)
@@ -100,9 +100,9 @@ def test_scratch_server_and_local_vault_are_closed(site: Site, database: Callabl
     assert attack(LIST_ACCESSIBLE, site.vault, site.path / "state", site.path / "cache") == ""
 
 
-def test_exposed_files_are_reported_with_a_working_fix(site: Site, small: str) -> None:
-    """The check names what the attacker can read or replace, and its hint closes all of it."""
-    site.write({"shop": small})
+def test_exposed_files_are_reported_with_a_working_fix(site: Site, small_database: str) -> None:
+    """The check lists the files that the attacker can read or replace, and its hint protects them all."""
+    site.write({"shop": small_database})
     secret_files = [site.path / name for name in ("passphrase", "passphrase.before", "from-0.dsn")]
     for file in secret_files:
         file.touch()

@@ -97,11 +97,11 @@ def test_render_reports_shared_credentials(site: Site) -> None:
         assert "share" not in str(site.run("cronjobs", "render", "--json", "--config", file).json()["warnings"])
 
 
-def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
+def test_database_job_key_signs_databases_only(site: Site, small_database: str) -> None:
     """The database job's key seals real backups, but neither cluster objects nor verification records."""
     keys = render_tree(cronjobs_tree.config(), "x", {}, {}).secrets[0].keys
     assert [key for key in keys if "signing" in key] == ["databases-signing.key"]
-    site.write({"shop": small})
+    site.write({"shop": small_database})
     site.run("backup")
     site.run("keys", "delegate", "--to", "job.key")
     site.run("keys", "delegate", "--to", "signing.key", expect=2)
@@ -118,8 +118,8 @@ def test_database_job_key_signs_databases_only(site: Site, small: str) -> None:
         text = descriptor.encode_descriptor(forged, stolen)
         with pytest.raises(WrongKey, match="databases only"):
             descriptor.decode_summary(descriptor.encode_summary(forged, text, stolen), verifier)
-        innocent = descriptor.encode_summary(replace(forged, sources=()), text, stolen)
-        digest = descriptor.decode_summary(innocent, verifier).sha256
+        empty_summary = descriptor.encode_summary(replace(forged, sources=()), text, stolen)
+        digest = descriptor.decode_summary(empty_summary, verifier).sha256
         with pytest.raises(WrongKey, match="databases only"):
             descriptor.decode_descriptor(text, verifier, digest)
     record = descriptor.encode_verification(point, descriptor.Verification("", "restored"), stolen)
@@ -199,7 +199,7 @@ def test_excess_rights_are_reported(extra: ApiPermission) -> None:
     """The check names each dangerous right that the configuration does not need."""
     result = check_rights(extra)["excess permissions"]
     assert result.status == "warning"
-    assert ("cluster administrator" if extra.verb == "*" else str(extra)) in result.said
+    assert ("cluster administrator" if extra.verb == "*" else str(extra)) in result.message
 
 
 @pytest.mark.parametrize(
@@ -219,7 +219,7 @@ def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
         volume_claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
 
 
-@pytest.mark.parametrize("forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "was", "suspend": []}])
+@pytest.mark.parametrize("forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "present", "suspend": []}])
 def test_forged_annotation_does_not_stop_a_restore(forged: Object) -> None:
     """A workload with a malformed annotation of drkit is suspended like any other."""
     job = {"kind": "CronJob", "metadata": {"annotations": {SUSPENDED_ANNOTATION: json.dumps(forged)}}, "spec": {}}
@@ -260,13 +260,13 @@ class TwoTenants:
     ],
 )
 def test_hostile_pod_does_not_stop_other_backups(
-    site: Site, small: str, monkeypatch: pytest.MonkeyPatch, program: str, script: str, reason: str
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch, program: str, script: str, reason: str
 ) -> None:
     """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
     monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
-    site.write({}, more=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small}]}}")
+    site.write({}, extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}")
     config = load_config(site.config)
     sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
     sealed = (
@@ -275,7 +275,7 @@ def test_hostile_pod_does_not_stop_other_backups(
         .descriptor
     )
     assert {source.name for source in sealed.sources if source.ok} == {
-        f"database/victim/db/{small}",
+        f"database/victim/db/{small_database}",
         "globals/victim/db",
     }
     (failed,) = (source for source in sealed.sources if not source.ok)

@@ -63,7 +63,7 @@ AGENT = {"SSH_AUTH_SOCK": "/run/user/1000/agent", "XDG_RUNTIME_DIR": "/run/user/
 
 
 def _wrapper(host: str) -> tuple[str, ...]:
-    """Return what starts drkit as it would run on this kind of host."""
+    """Return the command that starts drkit as it would run on this kind of host."""
     is_root = os.geteuid() == 0
     if host.startswith("root") and not is_root:
         pytest.skip("needs root")
@@ -141,8 +141,8 @@ def test_escape_fails(server: Captured, outside: Path, postgres: LabPostgres, es
 def test_clients_are_sandboxed(server: Captured, outside: Path) -> None:
     """A client that a dump or the server has taken over reaches the server, but no file."""
     arguments = ["-XAt", "-h", str(server.directory), "-c", "select 42", "-c", f"\\! cat {outside}/secret"]
-    done = subprocess.run([*server.psql, *arguments, "postgres", "drkit"], capture_output=True, text=True, check=False)
-    assert done.stdout == "42\n", done.stderr
+    result = subprocess.run([*server.psql, *arguments, "postgres", "drkit"], capture_output=True, text=True, check=False)
+    assert result.stdout == "42\n", result.stderr
 
 
 def test_other_users_cannot_read_the_workspace(server: Captured) -> None:
@@ -162,16 +162,16 @@ def _processes(marker: str) -> list[int]:
     return [pid for pid in pids if marker in command_line(pid) and is_alive(pid)]
 
 
-@pytest.mark.parametrize("ending", ["exit", "kill -9"])
+@pytest.mark.parametrize("termination", ["exit", "kill -9"])
 @pytest.mark.parametrize("host", ["user", "pod", "root in the unit"])
-def test_nothing_outlives_drkit(host: str, ending: str, postgres: LabPostgres) -> None:
+def test_nothing_outlives_drkit(host: str, termination: str, postgres: LabPostgres) -> None:
     """A daemon that detaches itself and ignores signals ends with drkit."""
     marker = f"daemon-{secrets.token_hex(8)}"
     daemon = "$SIG{$_} = q(IGNORE) for qw(TERM INT HUP QUIT); fork and exit; setsid; setpgrp; fork and exit; sleep 60"
     with _captured(host, postgres.major) as server:
         assert server.run(f"{PERL} '{daemon}' {marker}")
         until(lambda: _processes(marker))
-        if ending == "kill -9":
+        if termination == "kill -9":
             server.drkit.kill()
     until(lambda: not _processes(marker), seconds=15, every=0.1)
     shutil.rmtree(server.directory.parent, ignore_errors=True)
@@ -207,42 +207,42 @@ def _destroy_request(repository: Path) -> str:
 
 @pytest.mark.parametrize("host", ["user", "pod"])
 def test_dump_cannot_use_a_shared_ssh_connection(
-    site: Site, box: BorgServer, database: Callable[..., str], host: str
+    site: Site, borg_server: BorgServer, database: Callable[..., str], host: str
 ) -> None:
     """The attacker knows the path of an open connection to the Storage Box, and still cannot delete the vault."""
     site.wrapper = _wrapper(host)
-    login = box.url("").removeprefix("ssh://").partition(":")[0]
-    ssh = ["ssh", "-F", "none", "-p", str(box.port), "-S", str(box.directory / "control"), login]
-    attack = f"echo {_destroy_request(box.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
+    login = borg_server.url("").removeprefix("ssh://").partition(":")[0]
+    ssh = ["ssh", "-F", "none", "-p", str(borg_server.port), "-S", str(borg_server.directory / "control"), login]
+    attack = f"echo {_destroy_request(borg_server.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
     hostile = database(_hostile_table(f"copy (select where false) to program {quote_literal(f'{attack}; true')}"))
-    keys = f", ssh: {{key: {box.key}, known_hosts: {box.known_hosts}}}"
-    site.write({"shop": hostile}, url=box.url("shop"), vault=keys)
+    keys = f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}"
+    site.write({"shop": hostile}, url=borg_server.url("shop"), vault=keys)
     site.run("backup")
-    with subprocess.Popen([*ssh, "-MN", "-i", box.key, "-o", f"UserKnownHostsFile={box.known_hosts}"]) as master:
+    with subprocess.Popen([*ssh, "-MN", "-i", borg_server.key, "-o", f"UserKnownHostsFile={borg_server.known_hosts}"]) as master:
         try:
-            until((box.directory / "control").exists)
+            until((borg_server.directory / "control").exists)
             site.run("verify", "--deep")
-            assert (box.storage / "shop").exists()
+            assert (borg_server.storage / "shop").exists()
             subprocess.run(["sh", "-c", attack], check=True, timeout=60)
-            assert not (box.storage / "shop").exists()
+            assert not (borg_server.storage / "shop").exists()
         finally:
             master.kill()  # ssh can miss a SIGTERM that arrives while it closes a channel
 
 
-def test_dump_cannot_affect_another_database(site: Site, database: Callable[..., str], small: str) -> None:
+def test_dump_cannot_affect_another_database(site: Site, database: Callable[..., str], small_database: str) -> None:
     """Each database has its own scratch server; a dump that wrecks its server is one finding."""
-    site.write({"hostile": database(_hostile_table("alter role drkit nologin")), "shop": small})
+    site.write({"hostile": database(_hostile_table("alter role drkit nologin")), "shop": small_database})
     site.run("backup")
     wrong = {
-        item["what"]: item["wrong"] for item in site.run("verify", "--deep", "--json", expect=13).json()["looked_at"]
+        item["subject"]: item["problems"] for item in site.run("verify", "--deep", "--json", expect=13).json()["checked"]
     }
-    assert [what for what in wrong if wrong[what]] == ["database/hostile"]
+    assert [name for name in wrong if wrong[name]] == ["database/hostile"]
     assert wrong["database/shop"] == []
 
 
-def test_refusal_without_a_sandbox(site: Site, small: str) -> None:
+def test_refusal_without_a_sandbox(site: Site, small_database: str) -> None:
     """Without namespaces, Landlock and Docker no dump is loaded, and ``check`` warns beforehand."""
-    site.write({"shop": small})
+    site.write({"shop": small_database})
     site.run("backup")
     site.environment["DOCKER_HOST"] = "unix:///nowhere"
     site.wrapper = (*RESTRICTED, "no-namespaces")
@@ -252,7 +252,7 @@ def test_refusal_without_a_sandbox(site: Site, small: str) -> None:
     assert "install libseccomp2 and bubblewrap" in site.run("verify", "--deep", expect=16).err
 
 
-def test_bubblewrap_is_preferred(site: Site, small: str) -> None:
+def test_bubblewrap_is_preferred(site: Site, small_database: str) -> None:
     """An unreadable directory in PATH hides neither bubblewrap nor PostgreSQL's programs."""
     site.wrapper = _wrapper("user")
     if subprocess.run(
@@ -261,5 +261,5 @@ def test_bubblewrap_is_preferred(site: Site, small: str) -> None:
         pytest.skip("bubblewrap does not work on this machine")
     (site.path / "closed").mkdir(mode=0)
     site.environment["PATH"] = f"{site.path}/closed:{os.environ['PATH']}"
-    site.write({"shop": small})
+    site.write({"shop": small_database})
     assert "sandboxed with bubblewrap" in site.run("check", "--json", expect=None).out

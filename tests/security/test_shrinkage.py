@@ -21,12 +21,12 @@ def _volume(files: int, size: int) -> dict[str, Any]:
     return {"volumes/shop/uploads": {"files": files, "bytes": size}}
 
 
-def _objects(counts: dict[str, int], **more: Any) -> dict[str, Any]:
-    return {"manifests": {"kinds": {kind: {"objects": count} for kind, count in counts.items()}, **more}}
+def _objects(counts: dict[str, int], **extra: Any) -> dict[str, Any]:
+    return {"manifests": {"kinds": {kind: {"objects": count} for kind, count in counts.items()}, **extra}}
 
 
 def _large_objects(count: int) -> dict[str, Any]:
-    return {"database/shop": {"proof": {"large_objects": count}}}
+    return {"database/shop": {"fingerprint": {"large_objects": count}}}
 
 
 LOSSES = {
@@ -50,7 +50,7 @@ HARMLESS = {
     "dropped empty table": (rows(a=5, empty=0), rows(a=5)),
     "ignored table": (rows(a=5, sessions=900), rows(a=5, sessions=0)),
     "finished jobs": (_objects({"batch/jobs": 30}), _objects({"batch/jobs": 0})),
-    "unreadable kind": (_objects({"core/secrets": 40}), _objects({}, lacking={"v1/secrets": "forbidden"})),
+    "unreadable kind": (_objects({"core/secrets": 40}), _objects({}, unreadable={"v1/secrets": "forbidden"})),
     "failed database": ({**rows(a=1), "database/blog": {}}, {**rows(a=1), "database/blog": None}),
     "backup of another group": ({**rows(a=50), **_volume(5, 100)}, rows(a=50)),
 }
@@ -86,7 +86,7 @@ def test_good_point_outlives_retention_until_the_loss_is_accepted(simulation: Si
     simulation.use_machine("laptop")
     key = signing.load_or_create_signer(simulation.config, may_create=False)
     accepted_losses.accept_shrinkage(
-        [simulation.catalogue().find(first_bad)], simulation.vaults, key, simulation.clock.now()
+        [simulation.read_catalog().find(first_bad)], simulation.vaults, key, simulation.clock.now()
     )
     simulation.prune()
     assert not {good, first_bad} & set(simulation.ids())
@@ -99,7 +99,7 @@ def test_forged_acceptance_releases_nothing(simulation: Simulation) -> None:
     good = simulation.nights(rows(orders=900), 3)[-1]
     (bad,) = simulation.nights(rows(orders=0), 1)
     accepted_losses.accept_shrinkage(
-        [simulation.catalogue().find(bad)], simulation.vaults, signer(9), simulation.clock.now()
+        [simulation.read_catalog().find(bad)], simulation.vaults, signer(9), simulation.clock.now()
     )
     assert good in simulation.backup(rows(orders=0)).shrinkage[0].message
 
@@ -123,26 +123,26 @@ def test_loss_is_reported_across_a_failed_backup_and_a_new_machine(simulation: S
 def test_loss_is_reported_across_a_partial_backup(simulation: Simulation) -> None:
     """The kind was unreadable in the previous point, so the one before it counts."""
     good = simulation.backup(_objects({"core/secrets": 40})).descriptor.id
-    simulation.backup(_objects({}, lacking={"v1/secrets": "forbidden"}))
+    simulation.backup(_objects({}, unreadable={"v1/secrets": "forbidden"}))
     (notice,) = simulation.backup(_objects({"core/secrets": 0})).shrinkage
     assert good in notice.message
 
 
-def test_truncated_table_from_warning_to_acceptance(site: Site, small: str) -> None:
+def test_truncated_table_from_warning_to_acceptance(site: Site, small_database: str) -> None:
     """The backup's output, the scheduler's message, status, metrics and prune agree, with real PostgreSQL and Borg."""
     with sink() as receiver:
         site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
         settings = ', schedule: "0 3 * * *", keep: {daily: 1, weekly: 0}'
-        site.write({"shop": small}, vault=settings, more="notify: {urls: [{env: NOTIFY_URL}]}")
+        site.write({"shop": small_database}, vault=settings, extra_yaml="notify: {urls: [{env: NOTIFY_URL}]}")
         good = site.run("backup", "--json").json()["id"]
-        with site.connect(small) as connection:
+        with site.connect(small_database) as connection:
             connection.execute("truncate purchase")
 
         assert "public.purchase: 2000 → 0 rows" in site.run("backup").out
         bad = site.points()[0]["id"]
         site.run("schedule", "once", "backup/databases")
         assert f"drkit points accept {bad}" in json.loads(receiver.sent.pop().body)["message"]
-        assert any(good in reason for reason in site.run("status", "--json", expect=None).json()["why"])
+        assert any(good in reason for reason in site.run("status", "--json", expect=None).json()["reasons"])
         assert 'drkit_vault_shrunk_sources{cluster="shop",vault="databases"} 1' in site.run("metrics").out
         site.run("points", "accept", bad, expect=2)
         site.run("points", "drop", good, "--confirm", "shop", expect=16)

@@ -37,9 +37,9 @@ def account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loopbac
         yield running
 
 
-def configure(site: Site, account: LoopbackStorageBox, database: str, more: str = "") -> None:
+def configure(site: Site, account: LoopbackStorageBox, database: str, extra: str = "") -> None:
     """Back up one database to the account."""
-    login = f", ssh: {{key: {account.key}, known_hosts: {account.known_hosts}{more}}}"
+    login = f", ssh: {{key: {account.key}, known_hosts: {account.known_hosts}{extra}}}"
     site.write({"shop": database}, url=account.url("db"), vault=login)
 
 
@@ -48,19 +48,19 @@ def restrict_key(account: LoopbackStorageBox) -> None:
     account.authorized_keys.write_text(APPEND_ONLY + account.key.with_suffix(".pub").read_text())
 
 
-def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: LoopbackStorageBox, small: str) -> None:
+def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
     """After install-ssh-key, a restricted key deletes files on port 22 until the user follows the hint."""
     public = install_key(account)
     keys = account.authorized_keys
     keys.write_text(keys.read_text().replace(public, APPEND_ONLY + public))
-    configure(site, account, small)
+    configure(site, account, small_database)
     for name in ("first", "second"):
         (account.storage / name).touch()
     sftp(account.key, account.sftp_port, "rm first")
     assert not (account.storage / "first").exists()
 
     result = run_check(site.path, expect=16)[KEY_CHECK]
-    assert f"SFTP access on port {account.sftp_port}" in result["said"]
+    assert f"SFTP access on port {account.sftp_port}" in result["message"]
     begin, end = re.findall(r"'(----.*?----)'", result["hint"])
     keys.write_text(re.sub(f"(?s){begin}.*{end}", "", keys.read_text()))
 
@@ -71,33 +71,33 @@ def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: L
     assert (account.storage / "second").exists()
 
 
-def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: LoopbackStorageBox, small: str) -> None:
+def test_unreachable_sftp_port_is_not_called_safe(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
     """A firewall on drkit's side does not stop a thief who connects from elsewhere."""
     restrict_key(account)
-    configure(site, account, small)
+    configure(site, account, small_database)
     SFTP_PORTS[account.port] = free_port()
     result = run_check(site.path)[KEY_CHECK]
     assert result["status"] == "warning"
-    assert "cannot test" in result["said"]
+    assert "cannot test" in result["message"]
 
 
-def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageBox, small: str) -> None:
+def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
     """An unrestricted key is a warning, or an error if it is meant to be append-only; a local prune key warns."""
     public = install_key(account)
-    configure(site, account, small)
+    configure(site, account, small_database)
     assert run_check(site.path)[KEY_CHECK]["status"] == "warning"
-    configure(site, account, small, f", prune_key: {account.full_key}")
-    assert "is not append-only" in run_check(site.path, expect=16)[KEY_CHECK]["said"]
+    configure(site, account, small_database, f", prune_key: {account.full_key}")
+    assert "is not append-only" in run_check(site.path, expect=16)[KEY_CHECK]["message"]
     account.authorized_keys.write_text(APPEND_ONLY + public + account.full_key.with_suffix(".pub").read_text())
     result = run_check(site.path)[KEY_CHECK]
     assert result["status"] == "warning"
-    assert "prune_key is on the same machine" in result["said"]
+    assert "prune_key is on the same machine" in result["message"]
 
 
-def test_copied_credentials_are_reported_as_shared(site: Site, account: LoopbackStorageBox, small: str) -> None:
+def test_copied_credentials_are_reported_as_shared(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
     """Credentials are compared by value, and are not printed."""
     restrict_key(account)
-    configure(site, account, small)
+    configure(site, account, small_database)
     shutil.copy(account.key, site.path / "copy")
     config = yaml.safe_load(site.config.read_text())
     config["vaults"]["cluster"] = {
@@ -108,7 +108,7 @@ def test_copied_credentials_are_reported_as_shared(site: Site, account: Loopback
     site.config.write_text(yaml.safe_dump(config))
     result = run_check(site.path)["shared credentials"]
     assert result["status"] == "warning"
-    assert result["said"].splitlines() == [
+    assert result["message"].splitlines() == [
         "vaults cluster and databases share the same passphrase",
         "vaults cluster and databases share the same SSH key",
     ]
@@ -116,7 +116,7 @@ def test_copied_credentials_are_reported_as_shared(site: Site, account: Loopback
 
 
 def test_init_creates_separate_append_only_credentials(site: Site, account: LoopbackStorageBox) -> None:
-    """What init writes passes the security checks, and the key of one vault does not reach the other."""
+    """The generated configuration passes the security checks, and each key opens only its own vault."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
     site.run("init", "--vault", url, "--make-passphrase")
     site.config.write_text(site.config.read_text().replace("#   cluster:", "  cluster:"))
@@ -131,10 +131,10 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
 
 
-def test_snapshot_survives_what_append_only_allows(site: Site, account: LoopbackStorageBox, small: str) -> None:
+def test_snapshot_survives_what_append_only_allows(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
     """``borg delete`` is refused, but the thief can replace the repository key; the snapshot brings it back."""
     restrict_key(account)
-    configure(site, account, small)
+    configure(site, account, small_database)
     site.run("backup")
     snapshot = account.snapshot("nightly")
     site.environment = {
@@ -150,9 +150,9 @@ def test_snapshot_survives_what_append_only_allows(site: Site, account: Loopback
     site.run("verify", "latest")
 
 
-def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small: str) -> None:
+def test_thief_cannot_pass_off_a_deletion_as_a_rollback(site: Site, small_database: str) -> None:
     """The thief can sign, so the machine with the prune key trusts only rollbacks that were accepted there."""
-    site.write({"shop": small}, vault=", ssh: {prune_key: prune-key}")
+    site.write({"shop": small_database}, vault=", ssh: {prune_key: prune-key}")
     pruner = replace(site, environment={"XDG_STATE_HOME": str(site.path / "pruner")})
     point = site.run("backup", "--json").json()["id"]
     pruner.run("prune")

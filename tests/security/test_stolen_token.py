@@ -48,7 +48,7 @@ def check_token(section: str) -> CheckResult:
 
 
 def delete_storage_boxes(api: HetznerStandIn, token: str) -> None:
-    """Delete what the token can delete."""
+    """Delete everything that the token has access to."""
     for box in hcloud.Client(token, api.endpoint, api_endpoint_hetzner=api.endpoint).storage_boxes.get_all():
         with suppress(hcloud.APIException):
             box.change_protection(delete=False)
@@ -63,7 +63,7 @@ def test_token_that_can_delete_the_storage_box_is_reported(api: HetznerStandIn, 
     before = copy.deepcopy(box), list(api.project.actions)
     result = check_token(section)
     assert result.status == "warning"
-    assert "can delete Storage Box backups" in result.said
+    assert "can delete Storage Box backups" in result.message
     assert (box, list(api.project.actions)) == before
     delete_storage_boxes(api, api.token)
     assert not api.project.resources["storage_boxes"]

@@ -30,7 +30,7 @@ CARD = "card-4111111111111111"
 
 
 @dataclass(frozen=True)
-class Scene:
+class TwoVaultBackups:
     """Two recovery points in two vaults: ``databases`` on the Storage Box and ``offsite`` out of its owner's reach."""
 
     site: Site
@@ -72,7 +72,7 @@ def dump(point: dict[str, Any], vault: str) -> dict[str, Any]:
 
 def rows(point: dict[str, Any], vault: str) -> int:
     """Return the number of rows in one copy."""
-    return sum(table["rows"] for table in dump(point, vault)["details"]["proof"]["tables"].values())
+    return sum(table["rows"] for table in dump(point, vault)["details"]["fingerprint"]["tables"].values())
 
 
 def copy_over(source: Path, target: Path) -> None:
@@ -101,7 +101,7 @@ def back_up_while_writing(site: Site) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[Scene]:
+def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBackups]:
     """Make the backups once."""
     directory = Path(tempfile.mkdtemp(prefix="owner-", dir=lab_directory))
     site = Site(directory / "site", postgres)
@@ -119,14 +119,14 @@ def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[Scene]:
         assert rows(newest, "databases") != rows(newest, "offsite")
         copy_over(box.storage / "db", directory / "saved-repository")
         copy_over(site.path, directory / "saved-site")
-        yield Scene(site, box.storage / "db", directory / "snapshot", older, newest)
+        yield TwoVaultBackups(site, box.storage / "db", directory / "snapshot", older, newest)
         server.execute(f"drop database {DATABASE} with (force)")
 
 
 @pytest.fixture
-def scene(original: Scene, absent: Callable[..., str]) -> Scene:
-    """Revert what the previous test did."""
-    absent(TARGET)
+def backups(original: TwoVaultBackups, absent_database: Callable[..., str]) -> TwoVaultBackups:
+    """Return the backups with the changes of the previous test reverted."""
+    absent_database(TARGET)
     original.replace_repository(original.snapshot.with_name("saved-repository"))
     copy_over(original.snapshot.with_name("saved-site"), original.site.path)
     return original
@@ -136,154 +136,154 @@ def verdicts(site: Site, *arguments: str, expect: int) -> dict[str, bool]:
     """Run ``drkit verify``; return for each thing that it checked whether it is intact."""
     ran = site.run("verify", "--json", *arguments, expect=expect)
     assert "unexpected error" not in ran.out + ran.err
-    return {item["what"]: not item["wrong"] for item in ran.json()["looked_at"]}
+    return {item["subject"]: not item["problems"] for item in ran.json()["checked"]}
 
 
-def test_files_reveal_no_content_and_no_names(scene: Scene) -> None:
+def test_files_reveal_no_content_and_no_names(backups: TwoVaultBackups) -> None:
     """Even without compression, the repository shows no row, name or passphrase."""
-    stored = b"".join(path.read_bytes() for path in scene.repository.rglob("*") if path.is_file())
-    assert len(stored) > dump(scene.newest, "databases")["size"]
-    for text in (CARD, "PGDMP", "payment", SHOP, scene.newest["id"], PASSPHRASE):
+    stored = b"".join(path.read_bytes() for path in backups.repository.rglob("*") if path.is_file())
+    assert len(stored) > dump(backups.newest, "databases")["size"]
+    for text in (CARD, "PGDMP", "payment", SHOP, backups.newest["id"], PASSPHRASE):
         assert text.encode() not in stored
 
 
 @pytest.mark.parametrize("attack", ["forged chunk", "bit rot", "deleted segment"])
-def test_restore_continues_with_the_second_copy(scene: Scene, attack: str) -> None:
+def test_restore_continues_with_the_second_copy(backups: TwoVaultBackups, attack: str) -> None:
     """The second copy is loaded and verified against its own fingerprint, and the report names both vaults."""
-    chunk = scene.content(scene.newest)
+    chunk = backups.content(backups.newest)
     if attack == "deleted segment":
         chunk.file.unlink()
     else:
         chunk.flip_bit(fix_crc=attack == "forged chunk")
-    report = scene.site.run("restore", "--to", "spare", "--json").json()
-    assert report["proofs_equal"] is True
-    assert scene.restored_rows() == rows(scene.newest, "offsite")
+    report = backups.site.run("restore", "--to", "spare", "--json").json()
+    assert report["verified"] is True
+    assert backups.restored_rows() == rows(backups.newest, "offsite")
     assert any("vault databases" in warning and "vault offsite" in warning for warning in report["warnings"])
 
 
-def test_from_vault_uses_no_other_copy(scene: Scene) -> None:
+def test_from_vault_uses_no_other_copy(backups: TwoVaultBackups) -> None:
     """A restore from the damaged vault fails, and can be resumed from the other one."""
-    scene.content(scene.newest).flip_bit()
-    scene.site.run("restore", "--to", "spare", "--from-vault", "databases", expect=13)
-    report = scene.site.run("restore", "--to", "spare", "--resume", "--from-vault", "offsite", "--json").json()
+    backups.content(backups.newest).flip_bit()
+    backups.site.run("restore", "--to", "spare", "--from-vault", "databases", expect=13)
+    report = backups.site.run("restore", "--to", "spare", "--resume", "--from-vault", "offsite", "--json").json()
     assert report["warnings"] == []
-    assert scene.restored_rows() == rows(scene.newest, "offsite")
+    assert backups.restored_rows() == rows(backups.newest, "offsite")
 
 
-def test_forged_chunk_fails_verification_and_the_rest_is_checked(scene: Scene) -> None:
+def test_forged_chunk_fails_verification_and_the_rest_is_checked(backups: TwoVaultBackups) -> None:
     """Borg's MAC error counts as damage of one archive."""
-    scene.content(scene.newest).flip_bit()
-    found = verdicts(scene.site, "latest", expect=13)
-    assert [what for what, intact in found.items() if not intact] == [f"{SHOP} in vault databases"]
+    backups.content(backups.newest).flip_bit()
+    found = verdicts(backups.site, "latest", expect=13)
+    assert [name for name, intact in found.items() if not intact] == [f"{SHOP} in vault databases"]
     assert found[f"{SHOP} in vault offsite"]
     assert found["globals/shop in vault databases"]
 
 
-def test_deep_verification_continues_with_the_second_copy(scene: Scene) -> None:
+def test_deep_verification_continues_with_the_second_copy(backups: TwoVaultBackups) -> None:
     """The damage is reported, and the point counts as restorable."""
-    scene.content(scene.newest).flip_bit()
-    found = verdicts(scene.site, "latest", "--deep", expect=13)
+    backups.content(backups.newest).flip_bit()
+    found = verdicts(backups.site, "latest", "--deep", expect=13)
     assert (found[f"{SHOP} in vault databases"], found[f"{SHOP} in vault offsite"]) == (False, True)
-    assert scene.site.points()[0]["verified"]["level"] == "restored"
+    assert backups.site.points()[0]["verified"]["level"] == "restored"
 
 
-def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(scene: Scene) -> None:
+def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(backups: TwoVaultBackups) -> None:
     """The nightly job reads older archives, and another machine sees how many were intact."""
-    scene.drop_offsite()
-    scene.content(scene.older).flip_bit()
-    scene.site.run("schedule", "once", "verify", expect=13)
-    assert any(scene.older["id"] in why for why in scene.site.run("status", "--json").json()["why"])
-    assert "2 of 4 archives" in scene.machine("laptop").run("status", "--verbose").out
+    backups.drop_offsite()
+    backups.content(backups.older).flip_bit()
+    backups.site.run("schedule", "once", "verify", expect=13)
+    assert any(backups.older["id"] in reason for reason in backups.site.run("status", "--json").json()["reasons"])
+    assert "2 of 4 archives" in backups.machine("laptop").run("status", "--verbose").out
 
 
-def test_one_damaged_descriptor_hides_no_other_point(scene: Scene) -> None:
+def test_one_damaged_descriptor_hides_no_other_point(backups: TwoVaultBackups) -> None:
     """A blank machine lists the intact point and reports the other one."""
-    scene.drop_offsite()
-    listed = json.loads(scene.site.borg("list", "--json", str(scene.repository)).out)["archives"]
-    descriptor = next(archive for archive in listed if archive["name"].endswith(f"{scene.older['id']}.point"))
-    borg_segments.header_of(scene.repository, descriptor["id"]).flip_bit()
-    found = scene.machine("blank").run("points", "--json").json()
-    assert [point["id"] for point in found["points"]] == [scene.newest["id"]]
-    assert scene.older["id"] in str(found["problems"])
+    backups.drop_offsite()
+    listed = json.loads(backups.site.borg("list", "--json", str(backups.repository)).out)["archives"]
+    descriptor = next(archive for archive in listed if archive["name"].endswith(f"{backups.older['id']}.point"))
+    borg_segments.header_of(backups.repository, descriptor["id"]).flip_bit()
+    found = backups.machine("blank").run("points", "--json").json()
+    assert [point["id"] for point in found["points"]] == [backups.newest["id"]]
+    assert backups.older["id"] in str(found["problems"])
 
 
-def test_deleted_repository_is_not_recreated(scene: Scene) -> None:
+def test_deleted_repository_is_not_recreated(backups: TwoVaultBackups) -> None:
     """A backup does not cover up the loss by starting a new repository."""
-    scene.drop_offsite()
-    shutil.rmtree(scene.repository)
-    scene.site.run("backup", expect=10)
-    assert not scene.repository.exists()
+    backups.drop_offsite()
+    shutil.rmtree(backups.repository)
+    backups.site.run("backup", expect=10)
+    assert not backups.repository.exists()
 
 
-def test_unencrypted_substitute_receives_no_data(scene: Scene) -> None:
+def test_unencrypted_substitute_receives_no_data(backups: TwoVaultBackups) -> None:
     """A repository that the attacker can read is refused, also by a blank machine and as a rollback."""
-    scene.drop_offsite()
-    shutil.rmtree(scene.repository)
-    scene.site.borg("init", "--encryption", "none", str(scene.repository))
-    before = list(borg_segments.chunks(scene.repository))
-    assert "was replaced" in scene.site.run("backup", expect=13).err
-    scene.machine("blank").run("backup", expect=13)
-    scene.site.run("vault", "accept-rollback", "databases", expect=13)
-    assert list(borg_segments.chunks(scene.repository)) == before
+    backups.drop_offsite()
+    shutil.rmtree(backups.repository)
+    backups.site.borg("init", "--encryption", "none", str(backups.repository))
+    before = list(borg_segments.chunks(backups.repository))
+    assert "was replaced" in backups.site.run("backup", expect=13).err
+    backups.machine("blank").run("backup", expect=13)
+    backups.site.run("vault", "accept-rollback", "databases", expect=13)
+    assert list(borg_segments.chunks(backups.repository)) == before
 
 
-def test_swapped_repository_is_detected(scene: Scene) -> None:
+def test_swapped_repository_is_detected(backups: TwoVaultBackups) -> None:
     """Another repository with the same passphrase and archive names is not taken for this vault."""
-    scene.drop_offsite()
-    scene.replace_repository(scene.site.path / "offsite")
-    assert not verdicts(scene.site, "latest", expect=13)[f"point {scene.newest['id']}"]
-    assert "another repository" in scene.site.run("vault", "accept-rollback", "databases", expect=13).err
+    backups.drop_offsite()
+    backups.replace_repository(backups.site.path / "offsite")
+    assert not verdicts(backups.site, "latest", expect=13)[f"point {backups.newest['id']}"]
+    assert "another repository" in backups.site.run("vault", "accept-rollback", "databases", expect=13).err
 
 
-def test_restore_warns_of_a_hidden_newest_point(scene: Scene) -> None:
+def test_restore_warns_of_a_hidden_newest_point(backups: TwoVaultBackups) -> None:
     """A later write hides a rollback from Borg, but this machine has recorded the missing point."""
-    scene.drop_offsite()
-    scene.replace_repository(scene.snapshot)
-    scene.site.borg("create", f"{scene.repository}::unrelated", "drkit.yaml")
-    plan = scene.site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
-    assert {source["point"] for source in plan["draws_on"]} == {scene.older["id"]}
-    assert any(scene.newest["id"] in warning for warning in plan["warnings"])
+    backups.drop_offsite()
+    backups.replace_repository(backups.snapshot)
+    backups.site.borg("create", f"{backups.repository}::unrelated", "drkit.yaml")
+    plan = backups.site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
+    assert {source["point"] for source in plan["sources"]} == {backups.older["id"]}
+    assert any(backups.newest["id"] in warning for warning in plan["warnings"])
 
 
-def test_blank_machine_detects_a_replay_by_the_expected_point(scene: Scene) -> None:
+def test_blank_machine_detects_a_replay_by_the_expected_point(backups: TwoVaultBackups) -> None:
     """Without records, restore asks for the id in the last backup message, and checks it."""
-    scene.drop_offsite()
-    scene.replace_repository(scene.snapshot)
-    blank, plan = scene.machine("blank"), ("restore", "--to", "spare", "--plan")
+    backups.drop_offsite()
+    backups.replace_repository(backups.snapshot)
+    blank, plan = backups.machine("blank"), ("restore", "--to", "spare", "--plan")
     assert "--expect-point" in blank.run(*plan).err
-    assert scene.older["id"] in blank.run(*plan, "--expect-point", scene.newest["id"], expect=15).err
-    assert "--expect-point" not in blank.run(*plan, "--expect-point", scene.older["id"]).err
+    assert backups.older["id"] in blank.run(*plan, "--expect-point", backups.newest["id"], expect=15).err
+    assert "--expect-point" not in blank.run(*plan, "--expect-point", backups.older["id"]).err
 
 
-def test_replay_is_refused_until_it_is_accepted(scene: Scene) -> None:
+def test_replay_is_refused_until_it_is_accepted(backups: TwoVaultBackups) -> None:
     """The runbook's one command makes a restored snapshot usable, also for a pod that knew the lost point."""
-    copy_over(scene.site.path / "state", scene.site.path / "pod")
-    scene.replace_repository(scene.snapshot)
-    refused, planned, accepted, _ = scene.site.run_runbook(pages()["vault-rolled-back"])
+    copy_over(backups.site.path / "state", backups.site.path / "pod")
+    backups.replace_repository(backups.snapshot)
+    refused, planned, accepted, _ = backups.site.run_runbook(pages()["vault-rolled-back"])
     assert "drkit vault accept-rollback" in refused.err
-    assert scene.newest["id"] in planned.out
-    assert scene.newest["id"] in accepted.out
-    scene.machine("pod").run("prune", "--plan")
-    assert scene.site.run("vault", "accept-rollback", "--json").json()["vaults"] == []
-    scene.replace_repository(scene.snapshot)
-    assert "was rolled back" in scene.site.run("prune", "--plan", expect=13).err
+    assert backups.newest["id"] in planned.out
+    assert backups.newest["id"] in accepted.out
+    backups.machine("pod").run("prune", "--plan")
+    assert backups.site.run("vault", "accept-rollback", "--json").json()["vaults"] == []
+    backups.replace_repository(backups.snapshot)
+    assert "was rolled back" in backups.site.run("prune", "--plan", expect=13).err
 
 
-def test_rolled_back_vault_is_readable_if_the_acceptance_cannot_be_stored(scene: Scene) -> None:
+def test_rolled_back_vault_is_readable_if_the_acceptance_cannot_be_stored(backups: TwoVaultBackups) -> None:
     """A missing signing key does not stand in the way of a restore."""
-    scene.drop_offsite()
-    scene.replace_repository(scene.snapshot)
-    (scene.site.path / "signing.key").unlink()
-    assert "can restore" in scene.site.run("vault", "accept-rollback", expect=12).err
-    assert [point["id"] for point in scene.site.points()] == [scene.older["id"]]
+    backups.drop_offsite()
+    backups.replace_repository(backups.snapshot)
+    (backups.site.path / "signing.key").unlink()
+    assert "can restore" in backups.site.run("vault", "accept-rollback", expect=12).err
+    assert [point["id"] for point in backups.site.points()] == [backups.older["id"]]
 
 
-def test_no_nonce_is_used_twice_after_a_rollback(scene: Scene) -> None:
+def test_no_nonce_is_used_twice_after_a_rollback(backups: TwoVaultBackups) -> None:
     """Machines that never saw the lost backups encrypt with counters beyond theirs."""
-    scene.drop_offsite()
-    reserved = int((scene.repository / "nonce").read_text(), 16)
-    scene.replace_repository(scene.snapshot)
-    before = set(borg_segments.chunks(scene.repository))
-    scene.machine("laptop").run("vault", "accept-rollback", "databases")
-    scene.machine("pod").run("backup")
-    assert min(chunk.nonce for chunk in set(borg_segments.chunks(scene.repository)) - before) >= reserved
+    backups.drop_offsite()
+    reserved = int((backups.repository / "nonce").read_text(), 16)
+    backups.replace_repository(backups.snapshot)
+    before = set(borg_segments.chunks(backups.repository))
+    backups.machine("laptop").run("vault", "accept-rollback", "databases")
+    backups.machine("pod").run("backup")
+    assert min(chunk.nonce for chunk in set(borg_segments.chunks(backups.repository)) - before) >= reserved

@@ -24,7 +24,7 @@ DATA = rows(orders=900)
 
 
 def _restored(simulation: Simulation) -> str:
-    return select_newest(simulation.catalogue().points).chosen[0].point.id
+    return select_newest(simulation.read_catalog().points).chosen[0].point.id
 
 
 @pytest.mark.parametrize("days", [3, 3650, -3, -3650])
@@ -78,9 +78,9 @@ def test_clock_jump_does_not_remove_a_running_backup_of_another_machine(simulati
     assert running not in [archive.name for archive in vault.archives()]
 
 
-def test_drop_needs_the_cluster_name_and_another_verified_backup(site: Site, small: str) -> None:
+def test_drop_needs_the_cluster_name_and_another_verified_backup(site: Site, small_database: str) -> None:
     """With real Borg, the point's archives are removed and the vault verifies afterwards."""
-    site.write({"shop": small})
+    site.write({"shop": small_database})
     first = site.run("backup", "--json").json()["id"]
     site.run("verify", first)
     second = site.run("backup", "--json").json()["id"]

@@ -75,13 +75,13 @@ def point(
     *,
     missing: Iterable[str] = (),
     verified: str | None = None,
-    taken: tuple[int, ...] | None = None,
+    verified_indexes: tuple[int, ...] | None = None,
     tail: str = "abc123",
 ) -> Point:
-    """Return a recovery point; ``taken`` limits the verification to the sources at those indexes."""
+    """Return a recovery point; ``verified_indexes`` limits the verification to the sources at those indexes."""
     sealed = descriptor(created, sources, tail=tail)
     summary = Summary(sealed.id, sealed.cluster, sealed.created, sealed.complete, sealed.sources, "00" * 32)
-    verifications = () if verified is None else (Verification(format_timestamp(created), verified, taken),)
+    verifications = () if verified is None else (Verification(format_timestamp(created), verified, verified_indexes),)
     missing_archives = frozenset((entry.name, entry.vault) for entry in sealed.sources if entry.name in set(missing))
     vaults = {entry.vault: "bb" * 32 for entry in sealed.sources}
     return Point(summary, vaults, missing_archives, verifications=verifications)

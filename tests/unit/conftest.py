@@ -10,7 +10,7 @@ from drkit.common import redaction
 
 
 @pytest.fixture(autouse=True)
-def _own_state(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolated_state(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each test its own state directory, cache and secret registry."""
     # mktemp would list all earlier directories to number the new one.
     base = tmp_path_factory.getbasetemp() / "xdg" / uuid.uuid4().hex

@@ -38,10 +38,10 @@ def series(probe: str, kind: str, longest: float, predicted: float | None = None
     return replace(result, predicted=predicted, predicted_error=expected)
 
 
-def verdict(*found: ProbeSeries, outcome: str = "kept", lost: tuple[int, ...] = ()) -> Verdict:
+def verdict(*series: ProbeSeries, outcome: str = "kept", lost: tuple[int, ...] = ()) -> Verdict:
     ledger = WriteSummary("write", 9, 0, 0, lost=lost)
     started = "2026-03-01T04:00:00Z"
-    return Verdict("r", "worker-down", "", "c", started, outcome, (), (), (), (), found, (ledger,), 9.0)
+    return Verdict("r", "worker-down", "", "c", started, outcome, (), (), (), (), series, (ledger,), 9.0)
 
 
 def run(at: str, outcome: str = "kept", checks: str = "15/10/3", **worst: WorstProbe) -> DrillRunSummary:
@@ -54,11 +54,11 @@ def test_run_records_the_worst_probe_of_each_kind() -> None:
     page, other = series("page/a", "http", 44.0, 48.5, 8.5), series("page/b", "http", 20.0, 48.5, 8.5)
     session = replace(series("page/a", "http", 99.0), session=True)
     control = replace(series("control", "control", 99.0), window=None)
-    found = summarize_verdict(verdict(page, other, session, control, lost=(3,)), "15/10/3")
-    assert found.worst == {"http": WorstProbe(15.0, 44.0, 48.5, 8.5, 0.2, ("page/b",))}
-    assert found.lost == 1
+    summary = summarize_verdict(verdict(page, other, session, control, lost=(3,)), "15/10/3")
+    assert summary.worst == {"http": WorstProbe(15.0, 44.0, 48.5, 8.5, 0.2, ("page/b",))}
+    assert summary.lost == 1
     unpredicted = summarize_verdict(verdict(series("dns", "dns", 3.0)), "3/1/3").worst["dns"]
-    assert (unpredicted.predicted, unpredicted.off) == (None, ())
+    assert (unpredicted.predicted, unpredicted.mispredicted) == (None, ())
 
 
 def test_row_shows_the_prediction_and_how_often_it_held() -> None:

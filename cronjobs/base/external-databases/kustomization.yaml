@@ -4,5 +4,5 @@ kind: Kustomization
 resources:
 - cronjob.yaml
 - network.yaml
-- rights.yaml
+- rbac.yaml
 - storage.yaml

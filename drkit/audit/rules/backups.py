@@ -1,4 +1,4 @@
-"""Rules for the age, verification, escrow and location of backups, and for drill predictions."""
+"""Rules for data that could be lost: backups, escrow and volumes. Also compares past drills with predictions."""
 
 from __future__ import annotations
 
@@ -111,23 +111,15 @@ def _check_escrow(context: RuleInput) -> Iterator[Finding]:
 
 
 def _check_single_provider(context: RuleInput) -> Iterator[Finding]:
-    provider = "hetzner" if context.snapshot.hetzner_resources("servers") else ""
+    offsite = {"url": "ssh://<user>@<host>/./vault", "passphrase": {"env": "OFFSITE_PASSPHRASE"}}
     for backups in _backups_if_known(context):
-        if provider and backups.places and set(backups.places) == {provider}:
+        if context.snapshot.hetzner_resources("servers") and set(backups.places) == {"hetzner"}:
             yield Finding(
                 "backups",
                 "the cluster and all its backups are at Hetzner: a locked account blocks access to both",
                 Fix(
                     "add a vault at another provider, or at home",
-                    {
-                        "vaults": {
-                            "offsite": {
-                                "url": "ssh://<user>@<host>/./vault",
-                                "passphrase": {"env": "OFFSITE_PASSPHRASE"},
-                            }
-                        },
-                        "cluster": {"vaults": ["cluster", "offsite"]},
-                    },
+                    {"vaults": {"offsite": offsite}, "cluster": {"vaults": ["cluster", "offsite"]}},
                     "drkit",
                 ),
                 data="everything, if the account is lost",
@@ -153,10 +145,10 @@ def _check_predictions(context: RuleInput) -> Iterator[Finding]:
 RULES: Final = (
     AuditRule("no-backup", CRITICAL, "There is no backup", _RUNBOOK, _check_no_backup, (BACKUPS,)),
     AuditRule("backup-old", HIGH, "A backup is too old", _RUNBOOK, _check_age, (BACKUPS,)),
-    AuditRule("backup-lacking", HIGH, "A backup is incomplete", _RUNBOOK, _check_incomplete, (BACKUPS,)),
+    AuditRule("backup-incomplete", HIGH, "A backup is incomplete", _RUNBOOK, _check_incomplete, (BACKUPS,)),
     AuditRule("backup-unverified", MEDIUM, "Backups are not verified", _RUNBOOK, _check_verified, (BACKUPS,)),
     AuditRule(
-        "backup-unproven",
+        "backup-never-restored",
         MEDIUM,
         "A database was never restored from its backup",
         _RUNBOOK,

@@ -42,11 +42,9 @@ def _make_expiry_check(
 
 def _warning_threshold(certificate: CertificateInfo, default: timedelta) -> timedelta:
     """Lower the threshold for certificates that are short-lived by design, as in some ACME profiles."""
-    return (
-        default
-        if certificate.begins is None
-        else min(default, (certificate.expires - certificate.begins) / _LIFETIME_DIVISOR)
-    )
+    if certificate.begins is None:
+        return default
+    return min(default, (certificate.expires - certificate.begins) / _LIFETIME_DIVISOR)
 
 
 def _restart_fix(certificate: CertificateInfo) -> Fix:
@@ -65,16 +63,15 @@ def _renewal_fix(certificate: CertificateInfo) -> Fix:
 
 
 def _rotation_fix(_: CertificateInfo) -> Fix:
-    return Fix(_ROTATION_STEPS)
+    return Fix(
+        "create new CAs signed by the old ones, run k3s certificate rotate-ca, restart k3s on every node, then back up:"
+        " older recovery points restore the old CAs"
+    )
 
 
-_ROTATION_STEPS: Final = (
-    "create new CAs signed by the old ones, run k3s certificate rotate-ca, restart k3s on every node, then back up:"
-    " older recovery points restore the old CAs"
-)
 RULES: Final = (
     AuditRule(
-        "k3s-certificate-ends",
+        "k3s-certificate-expiring",
         HIGH,
         "A k3s certificate is about to expire",
         _RUNBOOK,
@@ -82,7 +79,7 @@ RULES: Final = (
         (CERTIFICATES,),
     ),
     AuditRule(
-        "etcd-certificate-ends",
+        "etcd-certificate-expiring",
         CRITICAL,
         "An etcd certificate is about to expire",
         _RUNBOOK,
@@ -90,7 +87,7 @@ RULES: Final = (
         (CERTIFICATES,),
     ),
     AuditRule(
-        "authority-ends",
+        "authority-expiring",
         CRITICAL,
         "A cluster CA is about to expire",
         _RUNBOOK,
@@ -98,7 +95,7 @@ RULES: Final = (
         (CERTIFICATES,),
     ),
     AuditRule(
-        "ingress-certificate-ends",
+        "ingress-certificate-expiring",
         HIGH,
         "An ingress certificate is about to expire",
         _RUNBOOK,

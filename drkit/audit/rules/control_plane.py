@@ -1,4 +1,4 @@
-"""Rules for the number, location and version of control-plane servers, and for the datastore."""
+"""Rules for the number, location and version of control-plane servers, and for the health of the datastore."""
 
 from __future__ import annotations
 
@@ -76,11 +76,7 @@ def _check_even_members(context: RuleInput) -> Iterator[Finding]:
         yield Finding(
             "etcd",
             f"{count} members tolerate the loss of {(count - 1) // 2}, the same as {count - 1}, but fail more often",
-            Fix(
-                "add a server that is configured to join the others, or remove one",
-                _join_config(context),
-                "k3s",
-            ),
+            Fix("add a server that is configured to join the others, or remove one", _join_config(context), "k3s"),
             lasting=count == 2,  # noqa: PLR2004 - with two members, losing either stops the cluster
         )
 

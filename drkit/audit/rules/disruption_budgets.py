@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 from drkit.audit.rules.rule import (
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 
 _RUNBOOK: Final = runbook_path("budgets")
-_HUNDRED: Final = 100
 
 
 def _budget_fix(namespace: str, name: str, advice: str, spec: dict[str, object]) -> Fix:
@@ -83,7 +83,7 @@ def _resolve_count(value: object, total: int) -> int | None:
     if isinstance(value, int) and not isinstance(value, bool):
         return value
     if isinstance(value, str) and value.endswith("%") and value[:-1].isdigit():
-        return -(-int(value[:-1]) * total // _HUNDRED)
+        return math.ceil(int(value[:-1]) * total / 100)
     return None
 
 
@@ -94,27 +94,16 @@ def _check_unused(context: RuleInput) -> Iterator[Finding]:
         for workload in context.snapshot.objects(kind)
     ]
     for budget in context.snapshot.objects("poddisruptionbudgets.policy"):
-        selector = fields.at(budget, "spec", "selector")
-        pods = [
-            fields.labels(pod)
-            for pod in context.snapshot.objects("pods")
-            if fields.namespace(pod) == fields.namespace(budget)
-        ]
+        namespace, selector = fields.namespace(budget), fields.at(budget, "spec", "selector")
+        pods = [fields.labels(pod) for pod in context.snapshot.objects("pods") if fields.namespace(pod) == namespace]
         # Include workloads that are temporarily scaled to zero.
-        pods += [labels for namespace, labels in templates if namespace == fields.namespace(budget)]
+        pods += [labels for workload_namespace, labels in templates if workload_namespace == namespace]
         if isinstance(selector, dict) and not any(fields.selector_matches(selector, labels) for labels in pods):
+            delete = ("kubectl", "delete", "poddisruptionbudget", fields.name(budget), "--namespace", namespace)
             yield Finding(
                 f"PodDisruptionBudget {fields.qualified_name(budget)}",
                 "the selector matches no pods, so the budget protects nothing",
-                Fix(
-                    "delete the budget, or correct its selector",
-                    commands=(
-                        shell_command(
-                            *("kubectl", "delete", "poddisruptionbudget", fields.name(budget)),
-                            *("--namespace", fields.namespace(budget)),
-                        ),
-                    ),
-                ),
+                Fix("delete the budget, or correct its selector", commands=(shell_command(*delete),)),
             )
 
 

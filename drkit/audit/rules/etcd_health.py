@@ -51,10 +51,7 @@ def _check_fragmentation(context: RuleInput) -> Iterator[Finding]:
             yield Finding(
                 f"etcd of {member.node}",
                 f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use: the rest inflates snapshots",
-                Fix(
-                    f"defragment on {member.node}; do one member at a time, the leader last",
-                    commands=(_DEFRAGMENT,),
-                ),
+                Fix(f"defragment on {member.node}; do one member at a time, the leader last", commands=(_DEFRAGMENT,)),
             )
 
 

@@ -38,6 +38,7 @@ def _describe_secret(key: str, value: str) -> str:
 
 
 def _check_config_maps(context: RuleInput) -> Iterator[Finding]:
+    """Report the keys that hold secrets, never their values."""
     for config_map in context.snapshot.objects("configmaps"):
         for key, value in sorted(fields.mapping(config_map, "data").items()):
             description = _describe_secret(key, value[:_MAX_SCAN_LENGTH]) if isinstance(value, str) else ""

@@ -32,6 +32,7 @@ _MAX_EVICTION_SECONDS: Final = 60.0
 """A longer toleration of a lost node is most likely an unchanged default."""
 SLOW_GRACE: Final = 30.0
 _SLOW_READINESS: Final = 20.0
+_SLOW_RECONNECTION: Final = 20.0
 _NODE_LOSS_TAINTS: Final = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
 
@@ -47,7 +48,7 @@ def _check_long_grace_period(context: RuleInput) -> Iterator[Finding]:
         detection = step_durations.node_timeout(loss)
         yield Finding(
             "kube-controller-manager",
-            f"a lost node is detected after {detection.low:.0f} to {detection.high:.0f} s ({loss.grace.where})",
+            f"a lost node is detected after {detection.low:.0f} to {detection.high:.0f} s ({loss.grace.origin})",
             Fix(
                 "shorten the grace period on the servers, but not below twice the heartbeat of 10 s",
                 {"kube-controller-manager-arg": ["node-monitor-grace-period=20s"]},
@@ -81,7 +82,7 @@ def _check_late_eviction(context: RuleInput) -> Iterator[Finding]:
             duration = "indefinitely" if lasting else f"for {seconds:.0f} s"
             yield Finding(
                 str(workload),
-                f"its pods stay on a lost node {duration} ({timing.eviction.where})",
+                f"its pods stay on a lost node {duration} ({timing.eviction.origin})",
                 workload.patch_fix(
                     "tolerate a lost node for ten seconds", {"tolerations": _short_tolerations(workload)}
                 ),
@@ -169,10 +170,8 @@ def _check_liveness_before_readiness(context: RuleInput) -> Iterator[Finding]:
     for workload, timing in _workloads_with_settings(context):
         if timing.readiness is None or timing.liveness is None:
             continue
-        ready, alive = (
-            step_durations.probe_failure_time(timing.readiness),
-            step_durations.probe_failure_time(timing.liveness),
-        )
+        ready = step_durations.probe_failure_time(timing.readiness)
+        alive = step_durations.probe_failure_time(timing.liveness)
         if alive.high < ready.high:
             yield Finding(
                 str(workload),
@@ -206,22 +205,14 @@ def _check_failover_delay(context: RuleInput) -> Iterator[Finding]:
 def _check_pooler_reconnection(context: RuleInput) -> Iterator[Finding]:
     for pooler in context.settings.poolers:
         delay = pooler.connect_timeout.value + pooler.login_retry.value
-        if delay > _SLOW_READINESS:
+        if delay > _SLOW_RECONNECTION:
             parameters = {"server_login_retry": "1", "server_connect_timeout": "3", "tcp_user_timeout": "10000"}
+            spec = {"pgbouncer": {"parameters": parameters}}
+            patch = object_patch(CNPG_API_VERSION, "Pooler", pooler.namespace, pooler.name, spec=spec)
             yield Finding(
                 f"Pooler {pooler.namespace}/{pooler.name}",
                 f"after a promotion, connecting to the new primary may take up to {delay:.0f} s",
-                Fix(
-                    "shorten the connection timeout and the retry delay",
-                    object_patch(
-                        CNPG_API_VERSION,
-                        "Pooler",
-                        pooler.namespace,
-                        pooler.name,
-                        spec={"pgbouncer": {"parameters": parameters}},
-                    ),
-                    "apply",
-                ),
+                Fix("shorten the connection timeout and the retry delay", patch, "apply"),
                 seconds=delay,
             )
 

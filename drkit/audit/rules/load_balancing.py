@@ -233,7 +233,7 @@ def _check_dns_records(context: RuleInput) -> Iterator[Finding]:
         records = _records_for_host(context, host)
         values = {value for _, rrset in records for value in _record_values(rrset)}
         bypassing = sorted(values - balancer_addresses)
-        if values and bypassing:
+        if bypassing:
             yield Finding(
                 f"name {host}",
                 f"resolves to {', '.join(bypassing)}, which is not a load balancer: requests fail when that node does",
@@ -290,7 +290,7 @@ def _check_dns_ttl(context: RuleInput) -> Iterator[Finding]:
     ttl = context.settings.dns_ttl
     if ttl is not None and ttl.value > _MAX_TTL:
         yield Finding(
-            ttl.where,
+            ttl.origin,
             f"cached for up to {ttl.value:.0f} s: after a cutover, users reach the old cluster for that long",
             Fix("set a TTL of 300 s or less", commands=tuple(_lower_ttl_commands(context))),
             seconds=ttl.value,
@@ -339,12 +339,12 @@ RULES: Final = (
         (BALANCER,),
     ),
     AuditRule(
-        "dns-past-the-balancer",
+        "dns-bypasses-balancer",
         HIGH,
         "A DNS record bypasses the load balancer",
         _RUNBOOK,
         _check_dns_records,
         (PROVIDER,),
     ),
-    AuditRule("dns-remembered-long", LOW, "A DNS record has a long TTL", _RUNBOOK, _check_dns_ttl, (PROVIDER,)),
+    AuditRule("dns-long-ttl", LOW, "A DNS record has a long TTL", _RUNBOOK, _check_dns_ttl, (PROVIDER,)),
 )

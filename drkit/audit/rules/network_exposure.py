@@ -1,4 +1,4 @@
-"""Rules for ports that are open to the internet and for the capacity of private networks.
+"""Security rules: firewalls and private networks, expiring certificates, and secrets in ConfigMaps.
 
 A Hetzner firewall drops inbound traffic that no rule allows. A server without a firewall accepts all traffic (Hetzner
 Cloud API: firewalls).
@@ -105,18 +105,17 @@ def _close_port_commands(context: RuleInput, server: dict[str, Any], port: int) 
         if any(_open_range(rule, port) for rule in rules):
             for sensitive in (_SSH_PORT, _API_PORT, *_INTERNAL_PORTS):
                 if any(_open_range(rule, sensitive) for rule in rules):
-                    rules = [
-                        remainder for rule in rules for remainder in _exclude_port(rule, sensitive)
-                    ] + _restricted_rules(context, sensitive)
+                    rules = [remainder for rule in rules for remainder in _exclude_port(rule, sensitive)]
+                    rules += _restricted_rules(context, sensitive)
             name = fields.text(firewall, "name") or firewall.get("id")
             commands.append(_pipe_rules(rules, "hcloud", "firewall", "replace-rules", "--rules-file", "-", name))
     return tuple(commands)
 
 
 def _restricted_rules(context: RuleInput, port: int) -> list[dict[str, Any]]:
-    sources = ({_USER_ADDRESS} if port in {_SSH_PORT, _API_PORT} else set()) | (
-        set() if port == _SSH_PORT else _node_cidrs(context)
-    )
+    sources = set() if port == _SSH_PORT else _node_cidrs(context)
+    if port in {_SSH_PORT, _API_PORT}:
+        sources.add(_USER_ADDRESS)
     return [_inbound_rule(port, _protocol(port), sorted(sources))] if sources else []
 
 

@@ -41,20 +41,14 @@ _TOPOLOGIES: Final = frozenset({HOSTNAME_LABEL, "topology.kubernetes.io/zone"})
 def _check_pods_on_one_node(context: RuleInput) -> Iterator[Finding]:
     for workload in active_workloads(context, "Deployment", "StatefulSet"):
         if len(workload.nodes) > 1 and len(set(workload.nodes)) == 1 and count_schedulable_nodes(context.snapshot) > 1:
+            patch = spread_constraint(workload.selector_labels)
+            fix = workload.patch_fix("add a spread constraint and restart the pods", patch)
+            resource = f"{workload.kind.lower()}/{workload.name}"
+            restart = shell_command("kubectl", "rollout", "restart", resource, "--namespace", workload.namespace)
             yield Finding(
                 str(workload),
                 f"all {len(workload.nodes)} pods are on {workload.nodes[0]}: one node failure stops them all",
-                replace(
-                    workload.patch_fix(
-                        "add a spread constraint and restart the pods", spread_constraint(workload.selector_labels)
-                    ),
-                    commands=(
-                        shell_command(
-                            *("kubectl", "rollout", "restart", f"{workload.kind.lower()}/{workload.name}"),
-                            *("--namespace", workload.namespace),
-                        ),
-                    ),
-                ),
+                replace(fix, commands=(restart,)),
                 seconds=replacement_seconds(context, workload),
             )
 
@@ -99,16 +93,13 @@ def _check_database_anti_affinity(context: RuleInput) -> Iterator[Finding]:
         if disabled and (fields.number(cluster, "spec", "instances") or 1) > 1:
             namespace, name = fields.namespace(cluster), fields.name(cluster)
             spec = {"affinity": {"enablePodAntiAffinity": True, "podAntiAffinityType": "required"}}
+            patch = object_patch(CNPG_API_VERSION, "Cluster", namespace, name, spec=spec)
             yield Finding(
                 f"Cluster {namespace}/{name}",
                 "instances may share a node: with local volumes, losing that node loses the data",
-                Fix("keep its instances on different nodes", _cluster_patch(namespace, name, spec), "apply"),
+                Fix("keep its instances on different nodes", patch, "apply"),
                 data="everything since the last backup",
             )
-
-
-def _cluster_patch(namespace: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
-    return object_patch(CNPG_API_VERSION, "Cluster", namespace, name, spec=spec)
 
 
 def _check_poolers_on_one_node(context: RuleInput) -> Iterator[Finding]:
@@ -130,14 +121,7 @@ def _pooler_template(context: RuleInput, namespace: str, name: str) -> dict[str,
     A template must have containers, and a patch replaces the lists of containers and affinity terms entirely.
     """
     poolers = context.snapshot.objects("poolers.postgresql.cnpg.io")
-    pooler = next(
-        (
-            candidate
-            for candidate in poolers
-            if (fields.namespace(candidate), fields.name(candidate)) == (namespace, name)
-        ),
-        None,
-    )
+    pooler = next((obj for obj in poolers if fields.qualified_name(obj) == f"{namespace}/{name}"), None)
     spec = fields.mapping(pooler, "spec", "template", "spec")
     term = {"topologyKey": HOSTNAME_LABEL, "labelSelector": {"matchLabels": {POOLER_LABEL: name}}}
     terms = [existing for existing in fields.items(spec, "affinity", "podAntiAffinity", _REQUIRED) if existing != term]

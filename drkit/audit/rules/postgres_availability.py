@@ -381,18 +381,6 @@ def _describe_outages(settings: TimingSettings, database: DatabaseTiming) -> str
 
 
 SYNCHRONOUS_RULES: Final = (
-    AuditRule(
-        "postgres-writes-block",
-        MEDIUM,
-        "The loss of a replica stops writes",
-        runbook_path("postgres"),
-        _check_writes_block,
-    ),
-    AuditRule(
-        "postgres-writes-stall",
-        MEDIUM,
-        "Commits wait until a node counts as lost",
-        runbook_path("postgres"),
-        _check_writes_stall,
-    ),
+    AuditRule("postgres-writes-block", MEDIUM, "The loss of a replica stops writes", _RUNBOOK, _check_writes_block),
+    AuditRule("postgres-writes-stall", MEDIUM, "Commits wait until a node counts as lost", _RUNBOOK, _check_writes_stall),
 )

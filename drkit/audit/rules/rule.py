@@ -39,15 +39,15 @@ class Fix:
     """The remedy for a finding.
 
     Attributes:
-        how: a one-sentence description.
+        advice: a one-sentence description.
         patch: an object for server-side apply, or keys of a configuration file.
-        by: where the patch goes: ``apply``, or the configuration file of ``k3s`` or ``drkit``; empty without a patch.
+        patch_kind: ``apply`` for an object, ``k3s`` or ``drkit`` for their configuration file; empty without a patch.
         commands: shell commands. The user fills in placeholders in angle brackets.
     """
 
-    how: str
+    advice: str
     patch: Mapping[str, Any] = field(default_factory=dict)
-    by: str = ""
+    patch_kind: str = ""
     commands: tuple[str, ...] = ()
 
 
@@ -56,15 +56,15 @@ class Finding:
     """A violation of a rule.
 
     Attributes:
-        what: the subject, such as ``Deployment kube-system/coredns``.
-        said: the problem in one sentence.
+        subject: such as ``Deployment kube-system/coredns``.
+        message: the problem in one sentence.
         seconds: the longest outage that a failure causes; None if it cannot be quantified.
         data: the data at risk, if any.
         lasting: whether the outage lasts until it is fixed manually.
     """
 
-    what: str
-    said: str
+    subject: str
+    message: str
     fix: Fix
     seconds: float | None = None
     data: str = ""
@@ -153,9 +153,8 @@ class WorkloadObject:
         """``dns``, ``operator`` or ``ingress`` for workloads that the entire cluster depends on; otherwise empty."""
         if self.namespace == "kube-system" and self.labels.get("k8s-app") == "kube-dns":
             return "dns"
-        if self.labels.get("app.kubernetes.io/name") in {"cloudnative-pg", "cnpg-stand-in"}:
-            return "operator"
-        if fields.labels(self.obj).get("app.kubernetes.io/name") in {"cloudnative-pg", "cnpg-stand-in"}:
+        names = {labels.get("app.kubernetes.io/name") for labels in (self.labels, fields.labels(self.obj))}
+        if names & {"cloudnative-pg", "cnpg-stand-in"}:
             return "operator"
         return "ingress" if is_ingress(self.obj) else ""
 
@@ -175,7 +174,7 @@ def active_workloads(context: RuleInput, *kinds: str) -> Iterator[WorkloadObject
     """Yield the workloads with at least one replica, except poolers, which have their own rules."""
     for resource, kind in WORKLOAD_KINDS.items():
         for obj in context.snapshot.objects(resource) if kind in kinds or not kinds else ():
-            if _is_pooler(obj) or not (count := desired_replicas(kind, obj)):
+            if POOLER_LABEL in fields.labels(obj) or not (count := desired_replicas(kind, obj)):
                 continue
             selector = fields.mapping(obj, "spec", "selector")
             labels = fields.strings(obj, "spec", "template", "metadata", "labels")
@@ -190,10 +189,6 @@ def active_workloads(context: RuleInput, *kinds: str) -> Iterator[WorkloadObject
                 selector_labels=fields.strings(selector, "matchLabels") or labels,
                 nodes=pod_nodes(context.snapshot.select_pods(fields.namespace(obj), selector)),
             )
-
-
-def _is_pooler(obj: Object) -> bool:
-    return POOLER_LABEL in fields.labels(obj)
 
 
 def count_schedulable_nodes(snapshot: AuditSnapshot) -> int:
@@ -246,15 +241,10 @@ def startup_seconds(context: RuleInput, workload: WorkloadObject) -> float | Non
 
 
 def _find_settings(context: RuleInput, workload: WorkloadObject) -> WorkloadTiming | None:
-    key = (workload.kind, workload.namespace, workload.name)
-    return next(
-        (
-            candidate
-            for candidate in context.settings.workloads
-            if (candidate.kind, candidate.namespace, candidate.name) == key
-        ),
-        None,
-    )
+    for timing in context.settings.workloads:
+        if (timing.kind, timing.namespace, timing.name) == (workload.kind, workload.namespace, workload.name):
+            return timing
+    return None
 
 
 def pooler_replacement_seconds(context: RuleInput) -> float:

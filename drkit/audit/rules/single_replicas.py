@@ -1,4 +1,4 @@
-"""Rules for workloads and poolers with a single replica."""
+"""Rules for the redundancy of workloads: replica counts, placement on nodes, and disruption budgets."""
 
 from __future__ import annotations
 

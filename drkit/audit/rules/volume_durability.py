@@ -116,7 +116,7 @@ def _check_not_dumped(context: RuleInput) -> Iterator[Finding]:
 
 
 RULES: Final = (
-    AuditRule("local-data-alone", HIGH, "Data exists on only one node", _RUNBOOK, _check_unreplicated),
+    AuditRule("volume-not-replicated", HIGH, "Data exists on only one node", _RUNBOOK, _check_unreplicated),
     AuditRule("volume-in-no-backup", HIGH, "A volume is not backed up", _RUNBOOK, _check_not_backed_up, (BACKUPS,)),
     AuditRule("database-without-dump", HIGH, "A database has no dump", _RUNBOOK, _check_not_dumped, (BACKUPS,)),
 )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from drkit.audit.audit_snapshot import is_etcd_member, is_server
 from drkit.audit.settings import balancer_timing, dependencies, postgres_timing
 from drkit.audit.settings.kubernetes_timing import (
-    etcd_election_timeout,
+    ETCD_ELECTION_TIMEOUT,
     read_default_eviction,
     read_k3s_args,
     read_node_addresses,
@@ -39,7 +39,7 @@ def read_settings(snapshot: AuditSnapshot, checks: Sequence[HealthCheckTiming] =
         agents=tuple(sorted(fields.name(node) for node in node_objects if not is_server(node))),
         etcd=sum(map(is_etcd_member, node_objects)),
         loss=read_node_loss(node_objects, k3s_args),
-        election=etcd_election_timeout(),
+        election=ETCD_ELECTION_TIMEOUT,
         checks=(*balancer_timing.read_health_checks(snapshot), *checks),
         workloads=dependencies.with_database_dependencies(
             snapshot, read_workloads(snapshot, read_default_eviction(k3s_args))

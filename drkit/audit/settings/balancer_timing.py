@@ -1,4 +1,8 @@
-"""Load balancer health checks and DNS TTLs, read from the Hetzner Cloud topology."""
+"""The route of a request: DNS record, load balancer, Ingress, workload, and the PostgreSQL services that it uses.
+
+Database dependencies are inferred from host names in a workload's configuration. The configuration does not show which
+requests need the database.
+"""
 
 from __future__ import annotations
 
@@ -52,13 +56,8 @@ def _read_health_check(balancer: dict[str, Any], service: Any, targets: tuple[st
 def target_nodes(snapshot: AuditSnapshot, balancer: dict[str, Any]) -> Iterator[str]:
     """Yield the node name of each load balancer target, or its address if it is not a node."""
     servers = snapshot.hetzner_resources("servers")
-    seen = set()
-    for target in fields.items(balancer, "targets"):
-        for name in _target_servers(target, servers):
-            node = _node_for_server(snapshot, name, servers)
-            if node not in seen:
-                seen.add(node)
-                yield node
+    names = [name for target in fields.items(balancer, "targets") for name in _target_servers(target, servers)]
+    yield from dict.fromkeys(_node_for_server(snapshot, name, servers) for name in names)
 
 
 def _target_servers(target: Any, servers: Iterable[dict[str, Any]]) -> list[str]:
@@ -75,9 +74,8 @@ def _target_servers(target: Any, servers: Iterable[dict[str, Any]]) -> list[str]
             ]
         case "ip":
             address = fields.text(target, "ip", "ip")
-            return [fields.text(server, "name") for server in servers if address in resource_addresses(server)] or [
-                address
-            ]
+            names = [fields.text(server, "name") for server in servers if address in resource_addresses(server)]
+            return names or [address]
         case _:
             return []
 

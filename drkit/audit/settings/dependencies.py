@@ -49,7 +49,7 @@ def with_database_dependencies(
     return tuple(
         replace(
             workload,
-            asks=_services_used_by(snapshot, objects[workload.kind, workload.namespace, workload.name], candidates),
+            database_services=_services_used_by(snapshot, objects[workload.kind, workload.namespace, workload.name], candidates),
         )
         for workload in workloads
     )

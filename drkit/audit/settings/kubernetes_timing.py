@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
 
 
-"""Holds the arguments of k3s as a JSON list, with secrets masked (k3s: pkg/nodeconfig/nodeconfig.go)."""
-
+ETCD_ELECTION_TIMEOUT: Final = TimingValue(5, "k3s default: ElectionTimeout in pkg/etcd/etcd.go")
 DEFAULT_HEARTBEAT: Final = TimingValue(10, "kubelet's default: a quarter of the lease of 40 s")
 DEFAULT_MONITOR_PERIOD: Final = TimingValue(5, "default of node-monitor-period")
 _DEFAULT_GRACE: Final = TimingValue(50, "default of node-monitor-grace-period since Kubernetes 1.32")
@@ -110,11 +109,6 @@ def read_default_eviction(k3s_args: Mapping[str, Sequence[str]]) -> TimingValue:
     return _read_duration(k3s_args, "kube-apiserver-arg", "default-unreachable-toleration-seconds", DEFAULT_EVICTION)
 
 
-def etcd_election_timeout() -> TimingValue:
-    """Return etcd's election timeout, which is set in the source of k3s."""
-    return TimingValue(5, "k3s default: ElectionTimeout in pkg/etcd/etcd.go")
-
-
 def read_workloads(snapshot: AuditSnapshot, eviction: TimingValue) -> tuple[WorkloadTiming, ...]:
     """Return the settings of all workloads, sorted by namespace and name."""
     result = [
@@ -193,11 +187,9 @@ def _read_probe(pod: Any, probe: str, origin: str) -> KubeletProbeTiming | None:
 
 def _read_probe_field(probe: Mapping[str, Any], key: str, default: float, probe_name: str, origin: str) -> TimingValue:
     value = fields.number(probe, key)
-    return (
-        TimingValue(default, f"Kubernetes' default of {key}")
-        if value is None
-        else TimingValue(value, f"{probe_name} of {origin}")
-    )
+    if value is None:
+        return TimingValue(default, f"Kubernetes' default of {key}")
+    return TimingValue(value, f"{probe_name} of {origin}")
 
 
 def is_ingress(obj: Object) -> bool:

@@ -57,23 +57,18 @@ def read_operator(snapshot: AuditSnapshot, eviction: TimingValue) -> OperatorTim
     pods = snapshot.select_pods(fields.namespace(deployment), fields.mapping(deployment, "spec", "selector"))
     raw_args = [arg for container in fields.items(pod, "containers") for arg in fields.items(container, "args")]
     args = [arg for arg in raw_args if isinstance(arg, str)]
-    lease = next(
-        (
-            seconds
-            for value in fields.flag_values(args, "leader-lease-duration")
-            if (seconds := try_parse_duration(value))
-        ),
-        None,
-    )
+    lease = TimingValue(15, "CloudNativePG's default of leader-lease-duration")
+    for value in fields.flag_values(args, "leader-lease-duration"):
+        if seconds := try_parse_duration(value):
+            lease = TimingValue(seconds, origin)
+            break
     return OperatorTiming(
         name=fields.name(deployment),
         stand_in=_is_stand_in(deployment),
         replicas=desired_replicas("Deployment", deployment),
         nodes=pod_nodes(pods),
         leader=_leader_node(snapshot, fields.namespace(deployment), pods),
-        lease=TimingValue(15, "CloudNativePG's default of leader-lease-duration")
-        if lease is None
-        else TimingValue(lease, origin),
+        lease=lease,
         retry=TimingValue(2, "controller-runtime's default"),
         eviction=read_eviction(pod, origin, eviction),
     )
@@ -101,12 +96,9 @@ def read_databases(snapshot: AuditSnapshot) -> tuple[DatabaseTiming, ...]:
     stand_in = _is_stand_in(find_operator_deployment(snapshot))
     version = read_operator_version(snapshot)
     leased = not stand_in and version is not None and version >= _PRIMARY_LEASE_SINCE
-    result = [_read_database(snapshot, cluster, leased=leased, stand_in=stand_in) for cluster in _clusters(snapshot)]
+    clusters = snapshot.objects("clusters.postgresql.cnpg.io")
+    result = [_read_database(snapshot, cluster, leased=leased, stand_in=stand_in) for cluster in clusters]
     return tuple(sorted(result, key=lambda cluster: (cluster.namespace, cluster.name)))
-
-
-def _clusters(snapshot: AuditSnapshot) -> tuple[Object, ...]:
-    return snapshot.objects("clusters.postgresql.cnpg.io")
 
 
 def _read_database(snapshot: AuditSnapshot, cluster: Object, *, leased: bool, stand_in: bool) -> DatabaseTiming:
@@ -158,11 +150,9 @@ def instance_pods(snapshot: AuditSnapshot, cluster: Object) -> list[Object]:
 
 def _read_setting(spec: dict[str, Any], key: str, default: float, origin: str) -> TimingValue:
     value = fields.number(spec, key)
-    return (
-        TimingValue(default, f"CloudNativePG's default of {key}")
-        if value is None
-        else TimingValue(value, f"{origin}: {key}")
-    )
+    if value is None:
+        return TimingValue(default, f"CloudNativePG's default of {key}")
+    return TimingValue(value, f"{origin}: {key}")
 
 
 def read_poolers(snapshot: AuditSnapshot) -> tuple[PoolerTiming, ...]:
@@ -177,11 +167,9 @@ def _read_pooler(snapshot: AuditSnapshot, pooler: Object) -> PoolerTiming:
 
     def setting(key: str, default: float) -> TimingValue:
         value = try_parse_duration(fields.text(parameters, key))
-        return (
-            TimingValue(default, f"PgBouncer's default of {key}")
-            if value is None
-            else TimingValue(value, f"Pooler {name}")
-        )
+        if value is None:
+            return TimingValue(default, f"PgBouncer's default of {key}")
+        return TimingValue(value, f"Pooler {name}")
 
     connect = setting("server_connect_timeout", 15)
     tcp_timeout = try_parse_duration(fields.text(parameters, "tcp_user_timeout"))  # milliseconds
@@ -195,5 +183,5 @@ def _read_pooler(snapshot: AuditSnapshot, pooler: Object) -> PoolerTiming:
         nodes=pod_nodes(snapshot.select_pods(namespace, {"matchLabels": {POOLER_LABEL: name}})),
         connect_timeout=connect,
         login_retry=setting("server_login_retry", 15),
-        unresolved=setting("dns_nxdomain_ttl", 15),
+        nxdomain_ttl=setting("dns_nxdomain_ttl", 15),
     )

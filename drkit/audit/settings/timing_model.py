@@ -30,7 +30,7 @@ KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "cnpg.lease": ("DatabaseTiming", "lease"),
     "pooler.connect-timeout": ("PoolerTiming", "connect_timeout"),
     "pooler.login-retry": ("PoolerTiming", "login_retry"),
-    "pooler.nxdomain-ttl": ("PoolerTiming", "unresolved"),
+    "pooler.nxdomain-ttl": ("PoolerTiming", "nxdomain_ttl"),
     "dns.ttl": ("TimingSettings", "dns_ttl"),
 }
 """The class name and field that each key overrides, in all instances of the class."""
@@ -43,7 +43,7 @@ class TimingValue:
     """A value, in seconds unless it is a count, and its origin: a field of an object, or a default."""
 
     value: float
-    where: str
+    origin: str
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ class WorkloadTiming:
         eviction: how long pods stay on a lost node; infinite if they are never replaced.
         termination: the termination grace period.
         ingress: whether the workload is an ingress controller.
-        asks: ``namespace/name`` of the PostgreSQL services that its configuration refers to.
+        database_services: ``namespace/name`` of the PostgreSQL services that its configuration refers to.
     """
 
     kind: str
@@ -115,7 +115,7 @@ class WorkloadTiming:
     readiness: KubeletProbeTiming | None = None
     liveness: KubeletProbeTiming | None = None
     ingress: bool = False
-    asks: tuple[str, ...] = ()
+    database_services: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
@@ -146,7 +146,7 @@ class OperatorTiming:
 
 @dataclass(frozen=True, kw_only=True)
 class Standbys:
-    """What CloudNativePG writes into ``synchronous_standby_names``.
+    """The parameters from which CloudNativePG builds ``synchronous_standby_names``.
 
     Attributes:
         number: how many standbys a commit waits for.
@@ -199,7 +199,7 @@ class PoolerTiming:
         database: ``namespace/name`` of the PostgreSQL cluster.
         role: ``rw`` or ``ro``.
         login_retry: the pause after a failed connection attempt.
-        unresolved: how long a failed DNS lookup is cached.
+        nxdomain_ttl: how long a failed DNS lookup is cached.
     """
 
     namespace: str
@@ -209,7 +209,7 @@ class PoolerTiming:
     nodes: tuple[str, ...]
     connect_timeout: TimingValue
     login_retry: TimingValue
-    unresolved: TimingValue
+    nxdomain_ttl: TimingValue
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
@@ -321,7 +321,7 @@ def _validate_health_check(check: HealthCheckTiming) -> HealthCheckTiming:
             "Hetzner requires at least an interval of 3 s, a timeout of 1 s and one retry",
         )
     if timeout.value > interval.value:
-        return replace(check, timeout=TimingValue(interval.value, f"capped at the interval: {interval.where}"))
+        return replace(check, timeout=TimingValue(interval.value, f"capped at the interval: {interval.origin}"))
     return check
 
 

@@ -1,7 +1,8 @@
-"""The archiver of one stream: ``pg_receivewal`` writes to a spool directory, and batches go from there to the vault.
+"""The archiving service: batches of WAL and base backups of each stream.
 
-A segment stays in the spool until a merged archive has it, so a crash at any moment loses nothing. One process at a
-time owns the spool. Other commands ask it for a batch through ``archive_now``.
+``pg_receivewal`` writes to a spool directory, and batches go from there to the vault. A segment stays in the spool
+until a merged archive has it, so a crash at any moment loses nothing. One process at a time owns the spool. Other
+commands request a batch from that process through ``archive_now``.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class WalSpool:
 
     @contextmanager
     def owned(self, wait: float = 0) -> Iterator[None]:
-        """Own the spool, or raise ``ClusterBusy``."""
+        """Take ownership of the spool, or raise ``ClusterBusy`` after ``wait`` seconds."""
         with state.exclusive_lock("spool", "WAL archiving", wait, ClusterBusy, lambda _: None, self.directory):
             yield
 
@@ -93,7 +94,7 @@ class WalSpool:
                 return {name: data for name, data in files.items() if data}
 
     def _batches(self, chain: str, files: dict[str, Path | bytes]) -> list[WalRecord]:
-        """Return the unmerged batches that have nothing more than these files."""
+        """Return the unmerged batches whose entire content is in these files."""
 
         def is_covered(name: str, size: int) -> bool:
             data = files.get(name.removesuffix(PARTIAL_SUFFIX)) or files.get(name, b"")
@@ -161,7 +162,7 @@ def _content(data: Path | bytes) -> bytes:
 
 
 class WalArchiver:
-    """Receives and stores the WAL of a stream. The caller owns the spool."""
+    """The receiver and uploader of one stream's WAL. The caller must hold the spool's lock."""
 
     def __init__(self, archive: WalArchive, stream: WalStream) -> None:
         self._archive, self._stream = archive, stream

@@ -97,7 +97,7 @@ def _store_base(
     options = ["--pgdata=-", "--format=tar", "--wal-method=none", "--checkpoint=fast", "--label=drkit"]
     options += [f"--incremental={manifest}"] if incremental else []
 
-    def keep_manifest(write: Callable[[bytes], None]) -> dict[str, Any]:
+    def copy_and_save_manifest(write: Callable[[bytes], None]) -> dict[str, Any]:
         try:
             for entry, content in read_tar(TeeReader(PipeReader(running.fileno()), write)):
                 if entry.name == "backup_manifest" and not incremental:
@@ -113,7 +113,7 @@ def _store_base(
             server, child = primary.profile(session), primary.start(session, "pg_basebackup", *options)
         try:
             running = LocalDumpProcess(child, stream.name, "pg_basebackup")
-            with background_stream(keep_manifest, running.abort, running.finish) as output:
+            with background_stream(copy_and_save_manifest, running.abort, running.finish) as output:
                 name = archive.new_name("base")
                 return archive.vaults[vault].store(name, output, file_name="base.tar", progress=task.update), server
         finally:

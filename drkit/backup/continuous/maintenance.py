@@ -46,8 +46,8 @@ def streams_of(listing: WalListing, source: str) -> list[str]:
     """Return the streams that have a source or a prefix of sources, the most recently active one first."""
     records = [record for records in listing.streams.values() for record in records]
     records.sort(key=lambda record: record.created, reverse=True)
-    found = (record.stream for record in records if any(source_matches(name, source) for name in record.databases))
-    return list(dict.fromkeys(found))
+    streams = (record.stream for record in records if any(source_matches(name, source) for name in record.databases))
+    return list(dict.fromkeys(streams))
 
 
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
@@ -90,10 +90,13 @@ def verify_archive(archive: WalArchive, findings: VerifyResults, now: datetime, 
 
 
 def _read(archive: WalArchive, record: WalRecord) -> None:
-    # A batch may have been merged in the meantime.
-    with suppress(*[] if record.merged or record.base else [NoSuchPoint]), archive.open(record) as reader:
-        while reader.read(_BLOCK):
-            pass
+    try:
+        with archive.open(record) as reader:
+            while reader.read(_BLOCK):
+                pass
+    except NoSuchPoint:
+        if record.merged or record.base:  # only a batch can disappear, by being merged
+            raise
 
 
 def _recover_and_read(archive: WalArchive, windows: list[RecoveryWindow]) -> None:
@@ -117,17 +120,17 @@ def plan_pruning(
     """Return the expired archives by vault, in the order in which to delete them.
 
     Args:
-        accepted: the values of ``--accept-vanished``.
+        accepted: the values of ``--accept-missing``.
         record: whether to record on this machine what was found and accepted.
 
     Raises:
-        VerificationFailed: archives are missing or forged, and ``wal`` is not among the accepted.
+        VerificationFailed: archives are missing or forged, and ``wal`` is not in ``accepted``.
     """
     listing, damage = archive.audit(now)
     if damage and WAL not in accepted:
         raise VerificationFailed(
             "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
-            f"drkit runbook archives-missing; if you know the cause: drkit prune --accept-vanished {WAL}",
+            f"drkit runbook archives-missing; if you know the cause: drkit prune --accept-missing {WAL}",
         )
     cutoff = format_timestamp(now - timedelta(days=archive.days))
     expired = []

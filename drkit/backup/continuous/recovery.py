@@ -1,4 +1,4 @@
-"""Recovery of a base backup in a scratch server, with a check that it ended where the signed marks say it must."""
+"""Recovery of a base backup in a scratch server. The end position is checked against the signed marks."""
 
 from __future__ import annotations
 
@@ -99,8 +99,11 @@ def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | No
             [before[-1].xid if before else window.base.end.xid],
         )
     lsn, last_commit = parse_lsn(position or "0/0"), last_commit or window.start
-    in_place = lsn >= after.lsn if at is None else last_commit <= at and (at > after.time or lsn < after.lsn)
-    if not (committed and in_place):
+    if at is None:
+        reached_target = lsn >= after.lsn
+    else:
+        reached_target = last_commit <= at and (at > after.time or lsn < after.lsn)
+    if not (committed and reached_target):
         raise VerificationFailed(
             f"{window.record.stream}: the recovery to {at or after.time} ended at {last_commit} ({position})",
             "the WAL is damaged; choose an earlier time: drkit points",
@@ -119,8 +122,8 @@ def _fetch(archive: WalArchive, window: RecoveryWindow, mark: WalMark, directory
         files = chain_files(records.values(), window.record.chain)
         names = list(contiguous_files(files, first, mark))[: None if open_ended else mark.segment - first + 1]
         for record in sorted({files[name].name for name in names}, reverse=True):
-            wanted = {name for name in names if files[name].name == record}
-            _unpack_segments(archive, records[record], wanted, segments, mark.segment_bytes)
+            needed = {name for name in names if files[name].name == record}
+            _unpack_segments(archive, records[record], needed, segments, mark.segment_bytes)
         return records
 
     try:

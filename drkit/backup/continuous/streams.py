@@ -1,4 +1,8 @@
-"""The servers that are archived continuously, and the connection to their current primary."""
+"""The servers that are archived continuously, and the replication connection to their current primary.
+
+For CloudNativePG, a loopback port is relayed through ``pods/exec``, which backups need anyway. TLS runs from end to
+end, and drkit logs in as ``streaming_replica`` with the operator's client certificate, so the Cluster needs no change.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from drkit.backup.continuous.cnpg_tunnel import cnpg_primary
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.sources.from_config import read_dsn
 from drkit.common.config.sections import CnpgDatabase, DsnDatabase
@@ -48,13 +53,11 @@ class WalStream:
         if isinstance(first, DsnDatabase):
             yield WalPrimary(dsn=read_dsn(first, "databases"), label=self.name, slot=slot, bin_dirs=bin_dirs)
             return
-        from drkit.backup.continuous.cnpg_tunnel import cnpg_primary  # noqa: PLC0415 - slow import
-
         with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
             yield primary
 
     def databases(self, session: SqlSession) -> dict[str, str]:
-        """Return the name on the server of each source."""
+        """Return the database name for each source name."""
         sources = {}
         for entry in self.entries:
             if isinstance(entry, DsnDatabase):

@@ -191,7 +191,7 @@ class BboltReader:
                 self._children[number] = children
                 self._kinds[number] = _BRANCH
             return
-        elements = _parse_leaf(page, _PAGE.size, count)
+        elements = _parse_leaf(page, count)
         if elements is not None:
             self._record_leaf(number, page, elements)
 
@@ -223,7 +223,7 @@ class BboltReader:
         elements = None
         if len(page) >= _PAGE.size:
             _, flags, count, _ = _PAGE.unpack_from(page, 0)
-            elements = _parse_leaf(page, _PAGE.size, count) if flags == _LEAF else None
+            elements = _parse_leaf(page, count) if flags == _LEAF else None
         if elements is not None and not any(flags & _IS_BUCKET for flags, _, _, _ in elements):
             self._inline_leaves[self._inline] = _Leaf(_leaf_checksum(page, elements), len(elements))
             self._visitor.visit_leaf(
@@ -298,15 +298,15 @@ def _parse_branch(page: bytes, count: int) -> array[int] | None:
     return array("Q", [child for _, _, child in _BRANCH_ELEMENT.iter_unpack(page[_PAGE.size : end])])
 
 
-def _parse_leaf(page: bytes, begin: int, count: int) -> list[tuple[int, int, int, int]] | None:
+def _parse_leaf(page: bytes, count: int) -> list[tuple[int, int, int, int]] | None:
     """Return (flags, key start, value start, value end) per element, or None for an invalid leaf."""
-    end = begin + count * _LEAF_ELEMENT.size
+    end = _PAGE.size + count * _LEAF_ELEMENT.size
     size = len(page)
     if end > size:
         return None
     elements = []
-    offset = begin
-    for flags, position, key, value in _LEAF_ELEMENT.iter_unpack(page[begin:end]):
+    offset = _PAGE.size
+    for flags, position, key, value in _LEAF_ELEMENT.iter_unpack(page[_PAGE.size:end]):
         start = offset + position
         mid = start + key
         stop = mid + value

@@ -77,9 +77,8 @@ def read_matching_files(node: Node, patterns: Sequence[str]) -> dict[str, bytes]
     Raises:
         SourceFailed: a file cannot be read.
     """
-    output = _run(node, ["sh", "-c", _READ_FILES_SCRIPT, "sh", *patterns])
+    rest = _run(node, ["sh", "-c", _READ_FILES_SCRIPT, "sh", *patterns])
     files = {}
-    rest = output
     while rest:
         path, _, rest = rest.partition(b"\0")
         digits, _, rest = rest.partition(b"\0")

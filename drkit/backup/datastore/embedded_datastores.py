@@ -340,7 +340,7 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
             raise SourceFailed(error.message) from error
         require_bootstrap_key(fingerprint.bootstrap, server)
 
-        def work(incoming: PipeReader, write: Write) -> dict[str, Any]:
+        def copy(incoming: PipeReader, write: Write) -> dict[str, Any]:
             reader, received = TeeReader(incoming, write), 0
             while block := reader.read(_BLOCK):
                 received += len(block)
@@ -348,7 +348,7 @@ def copy_sqlite(node: Node, server: ServerInspection, label: str) -> Iterator[Fi
                 raise SourceFailed(f"the copy has {size} bytes on the node, but {received} were received")
             return {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)}
 
-        return work
+        return copy
 
     with filter_output(node.open(argv), prepare) as stream:
         yield stream

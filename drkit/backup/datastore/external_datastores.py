@@ -7,19 +7,19 @@ Both use the client certificate of k3s, whose key stays in memory. The etcd snap
 from __future__ import annotations
 
 import base64
-import binascii
 import http.client
 import json
 import socket
 import ssl
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from drkit.backup.datastore.detect import require_bootstrap_key
 from drkit.backup.datastore.embedded_datastores import copy_etcd_snapshot
 from drkit.backup.sources.dsn_databases import DatabaseSource
+from drkit.backup.sources.source import AnnotatedStream
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
 from drkit.common.streams import background_stream, memory_file
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 _ETCD_TIMEOUT_SECONDS = 30.0
 _MAX_LINE_BYTES = 16 * 1024 * 1024
 """etcd sends chunks of a few tens of kilobytes."""
-_OK = 200
 
 _POSTGRES_PORT = 5432
 _KINE_DATABASE = "kubernetes"
@@ -75,10 +74,10 @@ def snapshot_external_etcd(node: Node, server: ServerInspection) -> Iterator[Fil
         else:
             raise SourceFailed("no etcd endpoint is healthy: " + "; ".join(failures), "check the etcd logs")
 
-        def work(write: Callable[[bytes], None]) -> dict[str, Any]:
+        def copy(write: Callable[[bytes], None]) -> dict[str, Any]:
             return copy_etcd_snapshot(_BlobReader(response), write, -1, server)
 
-        with background_stream(work, lambda: _abort(connection)) as stream:
+        with background_stream(copy, lambda: _abort(connection)) as stream:
             yield stream
 
 
@@ -144,11 +143,11 @@ def _request_snapshot(connection: _TunneledConnection) -> http.client.HTTPRespon
     connection.request("GET", "/health")
     health = connection.getresponse()
     body = health.read(_MAX_LINE_BYTES).decode(errors="replace")
-    if health.status != _OK or json.loads(body).get("health") not in {"true", True}:
+    if health.status != http.client.OK or json.loads(body).get("health") not in {"true", True}:
         raise SourceFailed(f"etcd is not healthy: {body.strip()[:200]}")
     connection.request("POST", "/v3/maintenance/snapshot", body=b"{}", headers={"Content-Type": "application/json"})
     response = connection.getresponse()
-    if response.status != _OK:
+    if response.status != http.client.OK:
         raise SourceFailed(f"etcd refused a snapshot: {response.status} {response.read(1000).decode(errors='replace')}")
     return response
 
@@ -156,10 +155,8 @@ def _request_snapshot(connection: _TunneledConnection) -> http.client.HTTPRespon
 def _abort(connection: _TunneledConnection) -> None:
     """Unblock the thread that reads the response."""
     if connection.sock is not None:
-        try:
+        with suppress(OSError):  # already closed
             connection.sock.shutdown(socket.SHUT_RDWR)
-        except OSError:  # already closed
-            return
 
 
 class _BlobReader:
@@ -190,7 +187,7 @@ class _BlobReader:
             result = document["result"]
             self._remaining = int(result.get("remaining_bytes", 0))
             return base64.b64decode(result.get("blob", ""), validate=True)
-        except (ValueError, KeyError, TypeError, AttributeError, binascii.Error) as error:
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise SourceFailed(f"etcd did not send a snapshot: {line[:200].decode(errors='replace')}") from error
 
 
@@ -207,7 +204,7 @@ def dump_postgresql(node: Node, server: ServerInspection, bin_dirs: tuple[Path, 
         require_bootstrap_key(bootstrap_keys, server)
         source = DatabaseSource("datastore", dsn, content_checksums=False, staging=None, bin_dirs=bin_dirs)
         stream = stack.enter_context(source.open())
-        yield _KineDump(stream, {"revision": revision, "bootstrap": list(bootstrap_keys)})
+        yield AnnotatedStream(stream, {"revision": revision, "bootstrap": list(bootstrap_keys)})
 
 
 def tunnel_to_postgresql(stack: ExitStack, node: Node, settings: K3sSettings) -> Dsn:
@@ -231,16 +228,11 @@ def _split_hosts(dsn: Dsn) -> list[Dsn]:
     """
     lists = {key: dsn.parameters[key].split(",") for key in ("host", "hostaddr", "port") if key in dsn.parameters}
     rest = {key: value for key, value in dsn.parameters.items() if key not in lists}
-    return [
-        replace(
-            dsn,
-            parameters={
-                **rest,
-                **{key: values[i % len(values)] for key, values in lists.items() if values[i % len(values)]},
-            },
-        )
-        for i in range(max(map(len, lists.values()), default=1))
-    ]
+    hosts = []
+    for index in range(max(map(len, lists.values()), default=1)):
+        address = {key: value for key, values in lists.items() if (value := values[index % len(values)])}
+        hosts.append(replace(dsn, parameters={**rest, **address}))
+    return hosts
 
 
 def _accepts_connection(dsn: Dsn) -> bool:
@@ -296,18 +288,3 @@ def _query_kine(dsn: Dsn) -> tuple[int, tuple[str, ...]]:
         ) from error
     assert row is not None  # noqa: S101 - a query without a table has one row
     return int(row[0]), tuple(str(row[1]).split())
-
-
-@dataclass(frozen=True)
-class _KineDump:
-    stream: SourceStream
-    facts: dict[str, Any]
-
-    def fileno(self) -> int:
-        return self.stream.fileno()
-
-    def finish(self) -> None:
-        self.stream.finish()
-
-    def details(self) -> dict[str, Any]:
-        return {**self.stream.details(), **self.facts}

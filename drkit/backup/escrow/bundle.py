@@ -42,10 +42,6 @@ ARMOR_END = "-----END AGE ENCRYPTED FILE-----"
 _AGE_MAGIC = b"age-encryption.org/"
 _IDENTITY_PREFIX = "AGE-SECRET-KEY-"
 _MAX_IDENTITY_BYTES = 64 * 1024
-_NO_RECIPIENTS = (
-    "drkit.yaml has no escrow.recipients to encrypt the bundle to",
-    'add an SSH or age public key whose private key is kept elsewhere: escrow: {recipients: ["ssh-ed25519 AAAA…"]}',
-)
 
 
 @dataclass(frozen=True)
@@ -73,7 +69,7 @@ class MissingItem:
     """An item that could not be included, with the reason."""
 
     name: str
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -125,13 +121,13 @@ def build_manifest(material: KeyMaterial, created: str, version: str, recipients
     return {
         "format": FORMAT,
         "cluster": material.cluster,
-        "made": created,
+        "created": created,
         "drkit": version,
         "recipients": list(recipients),
         "vaults": [asdict(vault) for vault in material.vaults],
         "public_keys": list(material.public_keys),
         "items": [
-            {"name": item.name, "what": item.description, "file": item.file, "fingerprint": hashes.get(item.name, "")}
+            {"name": item.name, "description": item.description, "file": item.file, "fingerprint": hashes.get(item.name, "")}
             for item in material.items
         ],
         "missing": [asdict(item) for item in material.missing],
@@ -229,7 +225,11 @@ def encrypt(plaintext: bytes, recipients: Sequence[str]) -> str:
         ConfigurationError: there are no recipients, or one is invalid.
     """
     if not recipients:
-        raise ConfigurationError(*_NO_RECIPIENTS)
+        raise ConfigurationError(
+            "drkit.yaml has no escrow.recipients to encrypt the bundle to",
+            "add an SSH or age public key whose private key is kept elsewhere: "
+            'escrow: {recipients: ["ssh-ed25519 AAAA…"]}',
+        )
     parsed = [_parse_recipient(index, text) for index, text in enumerate(recipients)]
     return pyrage.encrypt(plaintext, parsed, armored=True).decode()
 

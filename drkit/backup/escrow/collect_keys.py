@@ -43,8 +43,6 @@ if TYPE_CHECKING:
 SIGNING_KEY = "signing_key"
 TOKEN = "k3s-token"  # noqa: S105 - a name
 _SERVER_FILES = "server-files"
-
-
 _NOT_REQUESTED = "not requested"
 _IMPLICIT_SSH_KEY = "OpenSSH chooses the key; set it in drkit.yaml to include it"
 _VOLATILE = ("known_hosts", "kubeconfig")
@@ -94,12 +92,12 @@ def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
     """
     vaults = open_vaults(config)
     collector = _Collector(config)
-    facts = [collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()]
+    escrowed_vaults = [collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()]
     for reference in find_secret_references(config):
         collector.add_reference(reference)
-    public = collector.add_signing_key()
+    public_keys = collector.add_signing_key()
     collector.add_k3s_token(vaults)
-    return _build_material(config, config_text, facts, public, collector)
+    return _build_material(config, config_text, escrowed_vaults, public_keys, collector)
 
 
 def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
@@ -120,13 +118,13 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
             collector.missing.append(MissingItem(reference.name, _NOT_REQUESTED))
         else:
             collector.add_reference(reference)
-    public: tuple[str, ...] = ()
+    public_keys: tuple[str, ...] = ()
     if config.signing_key.command is None:
-        public = collector.add_signing_key()
+        public_keys = collector.add_signing_key()
     collector.missing += [
         MissingItem(item_name, _NOT_REQUESTED) for item_name in (SIGNING_KEY, f"{SIGNING_KEY}.pub", TOKEN)
     ]
-    return _build_material(config, config_text, [], public, collector)
+    return _build_material(config, config_text, [], public_keys, collector)
 
 
 def _build_material(
@@ -173,7 +171,7 @@ class SecretReference:
     @property
     def name(self) -> str:
         """The dotted key, such as ``vaults.cluster.passphrase``."""
-        return dotted_key(self.config_path)
+        return ".".join(map(str, self.config_path))
 
 
 class _Collector:
@@ -215,12 +213,11 @@ class _Collector:
         if place.config_path[0] == SIGNING_KEY or any(item.config_path == place.config_path for item in self.items):
             return
         key = str(place.config_path[-1])
-        if isinstance(place.value, Secret):
-            read = partial(_read_secret, place.value, place.name)
-        else:
-            read = partial(_read_file, place.value, place.name)
         try:
-            content = read()
+            if isinstance(place.value, Secret):
+                content = f"{secrets.fetch(place.value, place.name)}\n".encode()
+            else:
+                content = _read_file(place.value, place.name)
         except ConfigurationError as error:
             self.missing.append(MissingItem(place.name, error.message))
             return
@@ -281,10 +278,6 @@ class _Collector:
         )
 
 
-def _read_secret(secret: Secret, name: str) -> bytes:
-    return f"{secrets.fetch(secret, name)}\n".encode()
-
-
 def _read_file(file: Path, name: str) -> bytes:
     try:
         with file.open("rb") as stream:
@@ -334,11 +327,6 @@ def _token_from_servers(config: Config) -> str:
             if server.token or server.settings.token:
                 return server.token or server.settings.token
     return ""
-
-
-def dotted_key(config_path: KeyPath) -> str:
-    """Join a configuration path with dots."""
-    return ".".join(map(str, config_path))
 
 
 def find_secret_references(config: Config) -> list[SecretReference]:

@@ -1,6 +1,10 @@
-"""Export of escrow bundles, and the local record that shows whether the last export is current.
+"""Export of escrow bundles as a file or on paper, and the local record of the last export.
 
 Secrets are encrypted before anything is written to disk. The record contains only fingerprints.
+
+The printable page is self-contained HTML. The bundle is printed as lines such as ``12/85: YWdl LWVu Y3J5 … - 9f3c``:
+line number, line count, groups of age's armor, and the CRC-16 (CCITT) of all three in hex. The armor contains no
+hyphen, so the checksum is unambiguous.
 """
 
 from __future__ import annotations
@@ -57,8 +61,8 @@ class EscrowExport:
             "printable": None if self.printable is None else str(self.printable),
             "sha256": self.sha256,
             "recipients": list(self.recipients),
-            "items": [{"name": item.name, "file": item.file, "what": item.description} for item in self.items],
-            "missing": [{"name": item.name, "why": item.why} for item in self.missing],
+            "items": [{"name": item.name, "file": item.file, "description": item.description} for item in self.items],
+            "missing": [asdict(item) for item in self.missing],
         }
 
 
@@ -89,19 +93,14 @@ def export_escrow(config_file: Path, bundle_file: Path | None, printable: Path |
     if bundle_file is not None:
         _write(bundle_file, encrypted.armored, "--to")
     if printable is not None:
-        printed = (
-            encrypted
-            if len(paper_copy.encode_paper_lines(encrypted.armored)) <= MAX_PRINTED_LINES
-            else _encrypt_bundle(config, material.essentials(), created)
-        )
-        _write(
-            printable,
-            paper_copy.render_paper_copy(printed.material, config.escrow.recipients, created, printed.armored),
-            "--printable",
-        )
+        printed = encrypted
+        if len(paper_copy.encode_paper_lines(encrypted.armored)) > MAX_PRINTED_LINES:
+            printed = _encrypt_bundle(config, material.essentials(), created)
+        page = paper_copy.render_paper_copy(printed.material, config.escrow.recipients, created, printed.armored)
+        _write(printable, page, "--printable")
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
-    items = bundle.fingerprint_items(config.cluster.name, encrypted.material.items)
+    items = fingerprint_items(config.cluster.name, encrypted.material.items)
     needed = tuple(item.name for item in material.missing if not item.name.endswith(_NOT_NEEDED_TO_RESTORE))
     record = ExportRecord(created, str(written and written.absolute()), encrypted.sha256, items, needed)
     write_export_record(config.cluster.name, record)
@@ -138,7 +137,7 @@ def default_bundle_path(config: Config) -> Path:
 class ExportRecord:
     """The last export: its time (UTC), file, SHA-256 and item fingerprints by name."""
 
-    made: str
+    created: str
     file: str
     sha256: str
     items: dict[str, str]
@@ -205,10 +204,10 @@ class EscrowComparison:
         if self.last is None:
             return "no escrow: if this machine is lost, so are the keys to the backups"
         if self.differences:
-            return f"the escrow of {self.last.made} is older than the keys: {'; '.join(self.differences)}"
+            return f"the escrow of {self.last.created} is older than the keys: {'; '.join(self.differences)}"
         if self.last.missing:
-            return f"the escrow of {self.last.made} is missing {', '.join(self.last.missing)}"
-        return f"exported {self.last.made}, and nothing has changed since"
+            return f"the escrow of {self.last.created} is missing {', '.join(self.last.missing)}"
+        return f"exported {self.last.created}, and nothing has changed since"
 
     @property
     def hint(self) -> str:
@@ -222,6 +221,6 @@ def compare_escrow(config: Config, config_text: str) -> EscrowComparison:
         DrkitError: see ``collect_key_material``.
     """
     last = read_export_record(config.cluster.name)
-    return EscrowComparison(
-        last, () if last is None else tuple(describe_escrow_changes(last, collect_key_material(config, config_text)))
-    )
+    if last is None:
+        return EscrowComparison(None, ())
+    return EscrowComparison(last, tuple(describe_escrow_changes(last, collect_key_material(config, config_text))))

@@ -4,13 +4,13 @@ The new secret is first written next to the old one, and replaces it last. An in
 same new secret when it is run again.
 
 A passphrase is replaced only after the new one has opened every vault, so one of the two files always works. The old
-public signing key is added to ``trusted_keys`` before the new one is pinned, so all signatures stay valid.
+public signing key is added to ``trusted_keys`` before the new one is installed, so all signatures stay valid.
 """
 
 from __future__ import annotations
 
-import secrets as random
 from contextlib import ExitStack
+from secrets import token_urlsafe
 from typing import TYPE_CHECKING, NamedTuple
 
 from drkit.common import state
@@ -57,12 +57,9 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
     setting = f"vaults.{name}.passphrase"
     with ExitStack() as stack:
         for vault_name in sharing:
-            locked_vault = _vault_with(config, vault_name, "")
-            stack.enter_context(
-                local_state.acquire_vault_lock(
-                    locked_vault, "changing its passphrase", locked_vault.repository.lock_wait, reporter
-                )
-            )
+            locked = _vault_with(config, vault_name, "")
+            wait = locked.repository.lock_wait
+            stack.enter_context(local_state.acquire_vault_lock(locked, "changing its passphrase", wait, reporter))
         old = secrets.fetch(Secret(file=file), setting)
         new = secrets.fetch(Secret(file=pending), setting) if pending.exists() else ""
         changed = {
@@ -75,9 +72,10 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         else:
             reporter.note(f"writing the new passphrase into {pending}")
             new = _generate_passphrase(file, pending, setting)
-        for vault_name in (vault_name for vault_name, is_changed in changed.items() if not is_changed):
-            reporter.note(f"vault {vault_name}: changing the passphrase")
-            _vault_with(config, vault_name, old).change_passphrase(new)
+        for vault_name, is_changed in changed.items():
+            if not is_changed:
+                reporter.note(f"vault {vault_name}: changing the passphrase")
+                _vault_with(config, vault_name, old).change_passphrase(new)
         for vault_name in changed:
             reporter.note(f"vault {vault_name}: testing the new passphrase")
             _vault_with(config, vault_name, new).info()
@@ -90,7 +88,7 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
 
 
 def _passphrase_file(config: Config, name: str) -> Path:
-    vault_config = next((vault for vault_name, vault in config.vaults.items() if vault_name == name), None)
+    vault_config = config.vaults.get(name)
     if vault_config is None:
         raise UsageError(f"there is no vault {name}", f"configured vaults: {', '.join(map(str, config.vaults))}")
     if vault_config.passphrase.file is None:
@@ -110,15 +108,14 @@ def _save_old_passphrase(file: Path, previous: Path, old: str) -> None:
 def _generate_passphrase(file: Path, pending: Path, setting: str) -> str:
     """Write a new passphrase to disk and read it back, before any vault depends on it."""
     try:
-        state.write_durably(pending, random.token_urlsafe(_PASSPHRASE_BYTES) + "\n", like=file)
+        state.write_durably(pending, token_urlsafe(_PASSPHRASE_BYTES) + "\n", like=file)
     except OSError as error:
         raise ConfigurationError(f"{pending}: cannot be written: {error.strerror}; nothing was changed") from error
     return secrets.fetch(Secret(file=pending), setting)
 
 
 def _vault_with(config: Config, name: str, passphrase: str) -> BorgVault:
-    vault = next(vault for vault_name, vault in config.vaults.items() if vault_name == name)
-    return BorgVault(name, repository_from_config(vault), passphrase)
+    return BorgVault(name, repository_from_config(config.vaults[name]), passphrase)
 
 
 def _has_new_passphrase(config: Config, name: str, old: str, new: str) -> bool | None:

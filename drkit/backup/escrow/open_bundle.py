@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 
 _MAX_BUNDLE_BYTES = 32 * 1024 * 1024
 
-_NO_REPOSITORY = "there is no repository yet"
-
 
 def read_encrypted_bundle(file: Path) -> bytes:
     """Read an encrypted bundle from a bundle file or from the transcribed lines of a paper copy.
@@ -84,13 +82,11 @@ def load_config_in_memory(escrow: Bundle) -> Iterator[Config]:
         # Bundles are not authenticated, so passphrase commands in them must not be run.
         bundled = set(paths.values())
         for name, vault in config.vaults.items():
-            _require_bundled(f"vaults.{name}.passphrase", vault.passphrase, bundled)
+            if vault.passphrase.file not in bundled:
+                raise VerificationFailed(
+                    f"vaults.{name}.passphrase is not in the bundle", "export a new bundle: drkit keys export"
+                )
         yield config
-
-
-def _require_bundled(name: str, secret: Secret, bundled: set[Path]) -> None:
-    if secret.file not in bundled:
-        raise VerificationFailed(f"{name} is not in the bundle", "export a new bundle: drkit keys export")
 
 
 def configured_commands(escrow: Bundle) -> tuple[str, ...]:
@@ -158,7 +154,7 @@ class BundleCheck:
 
     vault: str
     url: str
-    said: str
+    message: str
     point: str = ""
 
     def as_json(self) -> dict[str, Any]:
@@ -196,7 +192,7 @@ def _check_vault(vault: BorgVault, key: str, cluster: str, verifier: Verifier) -
     try:
         info = vault.info()
     except NoRepository:
-        return BundleCheck(vault.name, url, _NO_REPOSITORY)
+        return BundleCheck(vault.name, url, "there is no repository yet")
     if vault.export_key().split() != key.split():
         raise WrongKey(
             f"vault {vault.name} ({url}): the Borg key in the bundle differs from the vault's current key",
@@ -211,16 +207,11 @@ def _check_vault(vault: BorgVault, key: str, cluster: str, verifier: Verifier) -
 
 def _verify_newest_descriptor(vault: BorgVault, cluster: str, verifier: Verifier) -> str:
     """Verify the newest descriptor, bypassing the cache, and return its point id or an empty string."""
-    sealed = {
-        archive.name: parts.point
-        for archive in vault.archives()
-        if (parts := archive_names.parse_archive_name(archive.name))
-        and parts.cluster == cluster
-        and parts.part == archive_names.DESCRIPTOR
-    }
+    sealed = archive_names.sealed_point_ids(cluster, (archive.name for archive in vault.archives()))
     if not sealed:
         return ""
-    name = max(sealed)
+    newest = max(sealed)
+    name = archive_names.descriptor_name(cluster, newest)
     summary = descriptor.decode_summary(vault.comments([name]).get(name, ""), verifier)
     descriptor.decode_descriptor(catalog.read_descriptor_text(vault, name), verifier, summary.sha256)
-    return sealed[name]
+    return newest

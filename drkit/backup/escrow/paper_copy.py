@@ -24,7 +24,7 @@ from drkit.common.text_format import escape_html, join_truncated
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from drkit.backup.escrow.bundle import EscrowedVault, KeyMaterial, MissingItem
+    from drkit.backup.escrow.bundle import EscrowedVault, KeyMaterial 
 
 
 _STYLE = Path(__file__).with_name("paper_copy.css")
@@ -63,7 +63,7 @@ def _page_html(material: KeyMaterial, recipients: Sequence[str], created: str, a
     )
     yield from html_list("Recipients", recipients)
     yield from html_list("Included", [f"{item.name}: {item.description}" for item in material.items])
-    yield from html_list("Not included", [f"{item.name}: {item.why}" for item in material.missing])
+    yield from html_list("Not included", [f"{item.name}: {item.reason}" for item in material.missing])
     yield f"<h2>The bundle, {len(printed)} lines</h2>"
     sha256 = hashlib.sha256(armored.encode()).hexdigest()
     yield f"<p>SHA-256 of the bundle, as recorded by drkit: <code>{sha256}</code></p>"
@@ -181,7 +181,11 @@ def _readme_lines(material: KeyMaterial, created: str, bundle_name: str) -> Iter
     yield "Files"
     for item in material.items:
         yield f"  {item.file}: {item.description}"
-    yield from _missing_item_lines(material.missing)
+    if material.missing:
+        yield ""
+        yield "Not included"
+        for missing in material.missing:
+            yield f"  {missing.name}: {missing.reason}"
 
 
 def vault_lines(vault: EscrowedVault) -> Iterator[str]:
@@ -205,11 +209,3 @@ def _borg_rsh_prefix(vault: EscrowedVault) -> str:
         return ""
     prefix = f"{KEYS}/vaults.{vault.name}.ssh"
     return f"BORG_RSH='ssh -i {prefix}.key -o UserKnownHostsFile={prefix}.known_hosts' "
-
-
-def _missing_item_lines(missing: tuple[MissingItem, ...]) -> Iterator[str]:
-    if missing:
-        yield ""
-        yield "Not included"
-        for item in missing:
-            yield f"  {item.name}: {item.why}"

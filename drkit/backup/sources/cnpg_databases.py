@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -161,8 +161,7 @@ class _InstanceStream:
             raise _instance_lost(self.instance)
 
     def details(self) -> dict[str, Any]:
-        dump_details = self.dump.details()
-        return {**dump_details, "instance": {"pod": self.instance.pod, "role": self.instance.role}}
+        return {**self.dump.details(), "instance": {"pod": self.instance.pod, "role": self.instance.role}}
 
 
 def _watch_instance(kube: KubeClient, instance: PostgresInstance, dump: DumpStream, finished: threading.Event) -> None:
@@ -228,15 +227,10 @@ def _choose_instance(kube: KubeClient, instance: PostgresInstance, database: str
     return primary
 
 
-@contextmanager
 def _session(
     kube: KubeClient, instance: PostgresInstance, database: str = _MAINTENANCE_DATABASE
-) -> Iterator[ManagedSession]:
-    session = PodDatabase(kube, instance.cluster.namespace, instance.pod, database).connect()
-    try:
-        yield session
-    finally:
-        session.close()
+) -> closing[ManagedSession]:
+    return closing(PodDatabase(kube, instance.cluster.namespace, instance.pod, database).connect())
 
 
 def list_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool]:
@@ -316,16 +310,15 @@ def _discover_sources(
     names = [*connectable] if entry is None or entry.databases is None else entry.databases
     read_from: Role = "primary" if entry is None else entry.read_from
     vaults = _vaults(entry)
-    dumps: list[Source] = [
-        CnpgDatabaseSource(
-            f"database/{cluster}/{name}", kube, cluster, name, read_from, content_checksums=content, vaults=vaults
-        )
-        if connectable.get(name)
-        else FailedSource(
-            f"database/{cluster}/{name}", cluster, _unavailable_error(cluster, name, connectable), vaults=vaults
-        )
-        for name in names
-    ]
+    dumps: list[Source] = []
+    for database in names:
+        name = f"database/{cluster}/{database}"
+        if connectable.get(database):
+            dumps.append(
+                CnpgDatabaseSource(name, kube, cluster, database, read_from, content_checksums=content, vaults=vaults)
+            )
+        else:
+            dumps.append(FailedSource(name, cluster, _unavailable_error(cluster, database, connectable), vaults=vaults))
     return [*dumps, CnpgGlobalsSource(f"globals/{cluster}", kube, cluster, vaults=vaults)]
 
 

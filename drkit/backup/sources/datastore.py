@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.backup.datastore.detect import DatastoreType, detect_datastore, inspect_server
 from drkit.backup.datastore.embedded_datastores import NOT_HEALTHY, copy_sqlite, is_busy, snapshot_embedded_etcd
 from drkit.backup.datastore.external_datastores import dump_postgresql, snapshot_external_etcd
+from drkit.backup.sources.source import AnnotatedStream
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
@@ -96,7 +97,7 @@ class DatastoreSource:
         inspection = inspect_server(server)
         kind = detect_datastore(inspection)
         with self._copy(server, inspection, kind) as stream:
-            yield _Stream(stream, {"datastore": kind.value, "server": server.name, "k3s": inspection.version})
+            yield AnnotatedStream(stream, {"datastore": kind.value, "server": server.name, "k3s": inspection.version})
 
     def _copy(
         self, server: Node, inspection: ServerInspection, kind: DatastoreType
@@ -116,18 +117,3 @@ def _format_failure(server: str, error: SourceFailed | DeadlineExceeded) -> str:
     message = error.message if isinstance(error, SourceFailed) else str(error)
     hint = f" ({error.hint})" if isinstance(error, SourceFailed) and error.hint else ""
     return f"{message}{hint}" if server in message else f"{server}: {message}{hint}"
-
-
-@dataclass(frozen=True)
-class _Stream:
-    copy: SourceStream
-    facts: dict[str, Any]
-
-    def fileno(self) -> int:
-        return self.copy.fileno()
-
-    def finish(self) -> None:
-        self.copy.finish()
-
-    def details(self) -> dict[str, Any]:
-        return {**self.facts, **self.copy.details()}

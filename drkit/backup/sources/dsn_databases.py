@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,7 @@ from drkit.postgres.database_access import NetworkDatabase
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from drkit.backup.sources.source import SourceStream
@@ -39,22 +40,15 @@ class DatabaseSource:
         """The file name. ``pg_restore`` reads a ``.dump`` directly, and a ``.tar`` after unpacking."""
         return "database.dump" if self.staging is None else "database.tar"
 
-    @contextmanager
-    def open(self) -> Iterator[SourceStream]:
-        with open_dump(
-            NetworkDatabase(self.dsn, self.staging, self.bin_dirs), content=self.content_checksums
-        ) as stream:
-            yield stream
+    def open(self) -> AbstractContextManager[SourceStream]:
+        return open_dump(NetworkDatabase(self.dsn, self.staging, self.bin_dirs), content=self.content_checksums)
 
 
 @contextmanager
 def open_dump(access: DumpSource, *, content: bool) -> Iterator[DumpStream]:
     """Start a dump and stop it on exit. See ``drkit.postgres.dump`` for the errors."""
-    running = dump.start_dump(access, content=content)
-    try:
+    with closing(dump.start_dump(access, content=content)) as running:
         yield DumpStream(running)
-    finally:
-        running.close()
 
 
 @dataclass(frozen=True)

@@ -42,27 +42,25 @@ def require_source_vaults(config: Config, selected: Iterable[Source]) -> None:
 
 
 def _discover_cluster(config: Config) -> tuple[Source, ...]:
-    cnpg_names = [entry.cnpg for entry in config.databases if isinstance(entry, CnpgDatabase)]
-    if cnpg_names and config.cluster.kubeconfig is None:
-        raise ConfigurationError(
-            f"databases: {{cnpg: {cnpg_names[0]}}} needs the cluster's API, but cluster.kubeconfig is missing",
-            "add cluster: {kubeconfig: …}",
-        )
-    if config.volumes and config.cluster.kubeconfig is None:
-        raise ConfigurationError(
-            "volumes: backing up volumes needs the cluster's API, but cluster.kubeconfig is missing",
-            "add cluster: {kubeconfig: …}",
-        )
-    if config.command_sources and config.cluster.kubeconfig is None:
-        raise ConfigurationError(
-            "command_sources: running commands in pods needs the cluster's API, but cluster.kubeconfig is missing",
-            "add cluster: {kubeconfig: …}",
-        )
-    if config.cluster.kubeconfig is None and not config.cluster.servers:
-        return ()
+    if config.cluster.kubeconfig is None:
+        _reject_api_settings(config)
+        if not config.cluster.servers:
+            return ()
     from drkit.backup.sources import from_cluster  # noqa: PLC0415 - slow to import, and not needed for databases
 
     return from_cluster.cluster_sources(config)
+
+
+def _reject_api_settings(config: Config) -> None:
+    features = [f"databases: {{cnpg: {entry.cnpg}}}" for entry in config.databases if isinstance(entry, CnpgDatabase)]
+    if config.volumes:
+        features.append("volumes: backing up volumes")
+    if config.command_sources:
+        features.append("command_sources: running commands in pods")
+    if features:
+        raise ConfigurationError(
+            f"{features[0]} needs the cluster's API, but cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}"
+        )
 
 
 def _database_source(config: Config, database: DsnDatabase) -> DatabaseSource:

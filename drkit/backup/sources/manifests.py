@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -27,8 +27,5 @@ class ManifestsSource:
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        export = ManifestExport(self.api)
-        try:
+        with closing(ManifestExport(self.api)) as export:
             yield export
-        finally:
-            export.close()

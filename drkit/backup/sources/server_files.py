@@ -89,7 +89,7 @@ class ServerFilesSource:
 
 
 class _Inputs:
-    """The configuration of k3s on a node, and every file that it names."""
+    """The configuration of k3s on a node, and every file that it refers to."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -98,7 +98,7 @@ class _Inputs:
         self._too_large: set[str] = set()
 
     def read(self) -> None:
-        """Read files until they name no further ones."""
+        """Read the configuration and follow its references."""
         requested: set[str] = set()
         for _ in range(_MAX_REFERENCE_DEPTH):
             patterns = {pattern for unit in _UNITS for pattern in self._patterns(unit)} - requested
@@ -114,7 +114,7 @@ class _Inputs:
         ]
 
     def not_archived(self) -> list[str]:
-        """Return the paths that are named and could not be read."""
+        """Return the referenced paths that are missing or too large."""
         missing = {
             item.path for unit in _UNITS for item in referenced_files.find_referenced_files(self.contents, unit).missing
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -23,13 +24,30 @@ class SourceStream(Protocol):
     def details(self) -> dict[str, Any]:
         """Return the source's metadata for the descriptor. Valid after ``finish``.
 
-        A non-empty ``lacking`` entry (unreadable items, with reasons) marks the source as partial.
+        A non-empty ``unreadable`` entry (the items, with reasons) marks the source as partial.
         """
         ...
 
 
+@dataclass(frozen=True)
+class AnnotatedStream:
+    """A ``SourceStream`` that adds fixed entries to the details of another one."""
+
+    stream: SourceStream
+    extra_details: dict[str, Any]
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        self.stream.finish()
+
+    def details(self) -> dict[str, Any]:
+        return {**self.extra_details, **self.stream.details()}
+
+
 class Source(Protocol):
-    """One thing that is backed up."""
+    """A unit of backup that is stored as one archive, such as a database or a volume."""
 
     @property
     def name(self) -> str:

@@ -177,8 +177,8 @@ def find_uncovered_volumes(sources: Collection[Source]) -> tuple[list[UncoveredV
     backed_up.update(*(source.covered_claims() for source in sources if isinstance(source, CommandSource)))
     try:
         return volume_claims.find_uncovered_volumes(
-            _list_all(kube, "/api/v1/persistentvolumes"),
-            _list_all(kube, "/api/v1/persistentvolumeclaims"),
+            _list_all(kube, volume_claims.VOLUMES),
+            _list_all(kube, volume_claims.CLAIMS),
             _list_all(kube, "/api/v1/pods"),
             _list_all(kube, "/apis/apps/v1/statefulsets"),
             covered,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.backup.datastore import etcd_snapshot
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.backup.datastore.embedded_datastores import fingerprint_sqlite
-from drkit.backup.sources import topology as topologies
+from drkit.backup.sources.topology import topology_details
 from drkit.cluster.commands import dump_formats
 from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.manifests import read_export
@@ -56,7 +56,7 @@ _MAX_SHOWN = 20
 _CHMOD_SECONDS = 600.0
 
 DEFAULT_MAJOR = 17
-"""The server version for roles whose recovery point has no database that would show theirs."""
+"""The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
 
 
 @dataclass(frozen=True)
@@ -76,8 +76,10 @@ def verify_contents(vault: Vault, source: SourceEntry, api: KubeApi | None) -> C
     Raises:
         VerificationFailed: the archive does not match its descriptor.
     """
+    if source.kind == "manifests":
+        return _check_manifests(vault, source, api)
     check = _CHECKS.get(source.kind)
-    return check(vault, source, api) if check else None
+    return check(vault, source) if check else None
 
 
 def _check_manifests(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:
@@ -97,18 +99,18 @@ def _check_manifests(vault: Vault, source: SourceEntry, api: KubeApi | None) -> 
     return ContentReport(tuple(first_lines(refused, _MAX_SHOWN)), tuple(notes))
 
 
-def _check_topology(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+def _check_topology(vault: Vault, source: SourceEntry) -> ContentReport:
     blocks: list[bytes] = []
     stream_archive(vault, source, blocks.append)
     try:
-        counts = topologies.topology_details(json.loads(b"".join(blocks)))["counts"]
+        counts = topology_details(json.loads(b"".join(blocks)))["counts"]
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise VerificationFailed(f"{source.name}: the archive {source.archive} holds no topology") from error
     expected = source.details.get("counts")
     return ContentReport() if counts == expected else ContentReport((f"found {counts}, expected {expected}",))
 
 
-def _check_datastore(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+def _check_datastore(vault: Vault, source: SourceEntry) -> ContentReport:
     with open_checked(vault, source) as reader:
         if source.details.get("datastore") == DatastoreType.SQLITE:
             actual = asdict(fingerprint_sqlite(reader, Path(gettempdir())))
@@ -117,26 +119,27 @@ def _check_datastore(vault: Vault, source: SourceEntry, api: KubeApi | None) -> 
         while reader.read(_BLOCK):
             pass
     actual = {name: list(value) if isinstance(value, tuple) else value for name, value in actual.items()}
-    return ContentReport(
-        tuple(etcd_snapshot.compare_fingerprints({name: source.details.get(name) for name in actual}, actual))
-    )
+    return _compare_details(source, actual)
 
 
-def _check_server_files(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+def _compare_details(source: SourceEntry, actual: Mapping[str, Any]) -> ContentReport:
+    expected = {name: source.details.get(name) for name in actual}
+    return ContentReport(tuple(etcd_snapshot.compare_fingerprints(expected, actual)))
+
+
+def _check_server_files(vault: Vault, source: SourceEntry) -> ContentReport:
     with open_checked(vault, source) as reader:
         actual = file_archive.list_archive(reader)
     return ContentReport(tuple(file_archive.diff_listings(source.details.get("files", {}), actual)))
 
 
-def _check_volume(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+def _check_volume(vault: Vault, source: SourceEntry) -> ContentReport:
     with open_checked(vault, source) as reader:
         actual = volume_archive.list_archive(reader).details()
-    return ContentReport(
-        tuple(etcd_snapshot.compare_fingerprints({name: source.details.get(name) for name in actual}, actual))
-    )
+    return _compare_details(source, actual)
 
 
-def _check_command(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport:  # noqa: ARG001 - shared signature
+def _check_command(vault: Vault, source: SourceEntry) -> ContentReport:
     preset = PRESETS[source.details["entry"].get("preset")].name
     with open_checked(vault, source) as reader:
         actual = dump_formats.count_records(preset, reader)
@@ -150,10 +153,9 @@ def _check_command(vault: Vault, source: SourceEntry, api: KubeApi | None) -> Co
     return ContentReport(tuple(first_lines(problems, _MAX_SHOWN)), notes)
 
 
-_CHECKS: dict[str, Callable[[Vault, SourceEntry, KubeApi | None], ContentReport]] = {
+_CHECKS: dict[str, Callable[[Vault, SourceEntry], ContentReport]] = {
     "command": _check_command,
     "datastore": _check_datastore,
-    "manifests": _check_manifests,
     "server-files": _check_server_files,
     "topology": _check_topology,
     "volumes": _check_volume,
@@ -215,7 +217,7 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:
     """Keep the generated columns that the load turned into ordinary ones out of the next dump."""
-    for name, table in source.details["proof"]["tables"].items():
+    for name, table in source.details["fingerprint"]["tables"].items():
         root = table.get("partition_of", [name])[-1]
         for column in table.get("generated", ()):
             try_statement(session, f"alter table {root} drop {quote_identifier(column)} cascade")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 DAMAGED = "damaged"
-"""Takes the place of the time in this machine's log."""
+"""The entry in the read log, instead of a time, for damaged archives."""
 _CLOCK_SKEW = timedelta(hours=1)
 _UNSCHEDULED_SECONDS = 7 * age_limits.DAY
 
@@ -112,7 +112,7 @@ def choose_points_to_read(reads: Sequence[LastRead], now: datetime, within: floa
 
 
 def measure_coverage(reads: Sequence[LastRead], now: datetime, period: float) -> ReadCoverage:
-    """Sum up the archives of one vault."""
+    """Return the read coverage of one vault's archives."""
     start = now - timedelta(seconds=period)
     recent = [read for read in reads if read.at is not None and read.at >= start]
     times = [format_timestamp(read.at) for read in reads if read.at is not None]
@@ -141,10 +141,10 @@ def update_read_log(cluster: str, point: Point, vault: str, outcome: str) -> Non
 
 
 def prune_read_log(cluster: str, points: Iterable[Point]) -> None:
-    """Forget all points but these."""
+    """Remove all other points from the read log."""
     ids = {point.id for point in points}
-    kept = {name: outcome for name, outcome in load_read_log(cluster).items() if name.partition(" ")[0] in ids}
-    state.write_durably(_read_log_path(cluster), json.dumps(kept))
+    remaining = {name: outcome for name, outcome in load_read_log(cluster).items() if name.partition(" ")[0] in ids}
+    state.write_durably(_read_log_path(cluster), json.dumps(remaining))
 
 
 def _read_log_path(cluster: str) -> Path:

@@ -20,7 +20,8 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, catalog, signing
+from drkit.points import archive_names, signing
+from drkit.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
 from drkit.points.archive_reader import discard, stream_archive
 from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode_descriptor, encode_verification
 from drkit.points.missing_archives import find_missing_archives, read_all_recorded_archives
@@ -82,7 +83,7 @@ class VerifyRun:
         self._suspect: set[str] = set()
         """Vaults that get no routine records: a write can destroy what is needed to repair them."""
 
-    def check_all_vaults(self, catalogue: Catalog) -> None:
+    def check_all_vaults(self, catalog: Catalog) -> None:
         """Check all signatures and archive ids, and run ``borg check`` on every vault.
 
         The catalog must come from ``explain_missing_archives``, so that pruned archives do not count as damage.
@@ -90,17 +91,17 @@ class VerifyRun:
         Raises:
             NoSuchPoint: there are no points and no problems.
         """
-        problems = catalogue.problems
+        problems = catalog.problems
         if self._from_vault:
             single_vault = {self._from_vault: self._vaults[self._from_vault]}
-            problems = catalog.read_catalog(self._config.cluster.name, single_vault, self._verifier).problems
+            problems = read_catalog(self._config.cluster.name, single_vault, self._verifier).problems
         for problem in problems:
             with self._collect_or_skip("list of points"):
                 raise problem
-        for point in catalogue.points:
+        for point in catalog.points:
             self._check_descriptor(point)
-        self._check_missing_archives(catalogue)
-        self._checked = [name for name in self._checked if not self._is_unused(name, catalogue)]
+        self._check_missing_archives(catalog)
+        self._checked = [name for name in self._checked if not self._is_unused(name, catalog)]
         for name in self._checked:
             with self._reporter.task(f"borg check of vault {name}"), self._collect_or_skip(f"vault {name}"):
                 try:
@@ -108,16 +109,16 @@ class VerifyRun:
                 except DrkitError:
                     self._suspect.add(name)
                     raise
-        if not (catalogue.points or self.findings.problems or self.access_errors):
+        if not (catalog.points or self.findings.problems or self.access_errors):
             raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
 
-    def _is_unused(self, vault: str, catalogue: Catalog) -> bool:
+    def _is_unused(self, vault: str, catalog: Catalog) -> bool:
         """Return whether a vault has no repository, and neither the configuration nor a point expects one."""
         config = self._config
         optional = vault == DATABASES and config.cluster.kubeconfig is not None and not config.databases
         if not (optional or vault in config.unused_vaults) or vault in self._suspect:
             return False
-        if any(source.vault == vault for point in catalogue.points for source in point.summary.sources):
+        if any(source.vault == vault for point in catalog.points for source in point.summary.sources):
             return False
         try:
             self._vaults[vault].archives()
@@ -128,17 +129,17 @@ class VerifyRun:
             pass  # the check of the vault reports it
         return False
 
-    def _check_missing_archives(self, catalogue: Catalog) -> None:
+    def _check_missing_archives(self, catalog: Catalog) -> None:
         """Report missing archives that only this machine's records or another vault know of.
 
         A vault in which a point has lost source archives is skipped, because that loss is already reported.
         """
         cluster = archive_names.slug(self._config.cluster.name)
         checks = find_missing_archives(
-            cluster, catalogue.listings, self._recorded, self._config.retention, self._verifier
+            cluster, catalog.listings, self._recorded, self._config.retention, self._verifier
         )
-        listed_ids = {point.id for point in catalogue.points}
-        reported = {(point.id, vault) for point in catalogue.points for _, vault in point.unexplained}
+        listed_ids = {point.id for point in catalog.points}
+        reported = {(point.id, vault) for point in catalog.points for _, vault in point.unexplained}
         for vault, check in checks.items():
             point_ids = sorted({item.point for item in check.missing if item.point not in listed_ids})
             archives = [
@@ -181,7 +182,7 @@ class VerifyRun:
                 f"the archive of {source} in vault {vault} is missing or was replaced" for source, vault in lost
             )
             messages.extend(self._descriptor_read_errors(point, self._checked) if bypass_cache else ())
-            self._descriptors[point.id] = catalog.open_descriptor(point, self._vaults, self._verifier)
+            self._descriptors[point.id] = open_descriptor(point, self._vaults, self._verifier)
         if {source for source, _ in lost}.intersection(point.missing_sources):
             self._descriptors[point.id] = None
         else:
@@ -190,15 +191,13 @@ class VerifyRun:
 
     def _descriptor_read_errors(self, point: Point, vaults: Iterable[str]) -> Iterator[str]:
         """Read the descriptor from each vault and yield the errors, which the local cache would hide."""
-        name = str(
-            archive_names.ArchiveName(archive_names.slug(point.summary.cluster), point.id, archive_names.DESCRIPTOR)
-        )
+        name = archive_names.descriptor_name(archive_names.slug(point.summary.cluster), point.id)
         for vault in sorted(point.vaults.keys() & vaults):
             if self._intact.get((vault, name)):
                 continue
             try:
                 decode_descriptor(
-                    catalog.read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256
+                    read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256
                 )
             except (VerificationFailed, NoSuchPoint, WrongKey) as error:
                 results.update_read_log(self._config.cluster.name, point, vault, results.DAMAGED)
@@ -234,22 +233,22 @@ class VerifyRun:
         except DrkitError as error:
             self.access_errors.append(error)
 
-    def read_due(self, catalogue: Catalog) -> dict[str, results.ReadCoverage]:
+    def read_due(self, catalog: Catalog) -> dict[str, results.ReadCoverage]:
         """Read the archives that are due, and return the coverage of each reachable vault."""
         cluster, now = self._config.cluster.name, self._clock.now()
-        unreachable = {vault for point in catalogue.points for vault in point.unreachable_vaults}
-        if not catalogue.problems:
-            results.prune_read_log(cluster, catalogue.points)
+        unreachable = {vault for point in catalog.points for vault in point.unreachable_vaults}
+        if not catalog.problems:
+            results.prune_read_log(cluster, catalog.points)
         covered = {}
         for vault in (name for name in self._checked if name not in unreachable):
             period = self._config.vaults[vault].read_every
-            reads = results.last_reads(catalogue.points, vault, results.load_read_log(cluster), now)
+            reads = results.last_reads(catalog.points, vault, results.load_read_log(cluster), now)
             errors_before = len(self.access_errors)
             for point in results.choose_points_to_read(reads, now, period - results.lead_time(self._config.schedule)):
                 self._read_part(point, vault)
                 if len(self.access_errors) > errors_before:
                     break
-            reads = results.last_reads(catalogue.points, vault, results.load_read_log(cluster), self._clock.now())
+            reads = results.last_reads(catalog.points, vault, results.load_read_log(cluster), self._clock.now())
             covered[vault] = results.measure_coverage(reads, now, period)
         return covered
 
@@ -259,7 +258,7 @@ class VerifyRun:
         sources: Sequence[SourceEntry] = ()
         with self._collect_or_skip(f"descriptor of {point.id} in vault {vault}") as messages:
             messages.extend(self._descriptor_read_errors(point, [vault]))
-            sources = catalog.open_descriptor(point, self._vaults, self._verifier).sources
+            sources = open_descriptor(point, self._vaults, self._verifier).sources
         for source in sources:
             if source.vault == vault and source.archive in unread:
                 self._read(point, source, f"{source.name} of {point.id} in vault {vault}")
@@ -392,13 +391,13 @@ class VerifyRun:
         part = archive_names.routine_read_part(at) if level == READ else archive_names.verification_part(at)
         name = archive_names.ArchiveName(archive_names.slug(self._config.cluster.name), point.id, part)
         comment = encode_verification(point.id, record, signer)
-        report = json.dumps({**asdict(record), "looked_at": [item.subject for item in self.findings.items]})
+        report = json.dumps({**asdict(record), "checked": [item.subject for item in self.findings.items]})
         for vault in vaults:
             try:
                 with MemoryStream(report.encode()) as stream:
                     stored = self._vaults[vault].store(
                         str(name), stream, file_name="verification.json", comment=comment
                     )
-                catalog.cache_comment(self._vaults[vault], stored.archive, comment)
+                cache_comment(self._vaults[vault], stored.archive, comment)
             except DrkitError as error:
                 self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")

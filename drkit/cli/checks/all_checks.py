@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from drkit.cli.checks import hetzner_checks, service_checks, vault_checks, wal_checks
 from drkit.cli.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.cli.checks.runner import CheckResult, CheckRunner, CheckSpec
-from drkit.cli.checks.service_checks import health_checks
 from drkit.common import host_keys, process
 from drkit.common.config.loader import read_config_text
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
@@ -43,8 +42,8 @@ def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),
             *hetzner_checks.target_checks(config),
-            *_collect_drill_checks(config, file),
-            *health_checks(config),
+            *service_checks.drill_checks(config, file),
+            *service_checks.health_checks(config),
             *service_checks.scratch_checks(config),
             *service_checks.metrics_checks(config),
         ]
@@ -78,8 +77,8 @@ def _check_escrow(config: Config, text: str) -> CheckResult:
     try:
         status = compare_escrow(config, text)
     except DrkitError as error:
-        return CheckResult("escrow", ok=True, said=f"cannot be checked: {error.message}", hint=error.hint, warning=True)
-    return CheckResult("escrow", ok=True, said=status.message, hint=status.hint, warning=not status.ok)
+        return CheckResult("escrow", ok=True, message=f"cannot be checked: {error.message}", hint=error.hint, warning=True)
+    return CheckResult("escrow", ok=True, message=status.message, hint=status.hint, warning=not status.ok)
 
 
 def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[CheckResult]]:
@@ -87,19 +86,14 @@ def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Check
     if config.cluster.kubeconfig is None and not config.cluster.servers:
         message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
         if config.databases:
-            return [], [CheckResult("cluster", ok=True, said=message, skipped=True)]
-        return [], [CheckResult("cluster", ok=True, said=message, hint="add cluster: {kubeconfig: …}", warning=True)]
+            return [], [CheckResult("cluster", ok=True, message=message, skipped=True)]
+        return [], [CheckResult("cluster", ok=True, message=message, hint="add cluster: {kubeconfig: …}", warning=True)]
     from drkit.cli.checks import cluster_checks
 
     try:
         return cluster_checks.cluster_access_checks(config), []
     except DrkitError as error:
-        return [], [CheckResult("cluster", ok=False, said=error.message, hint=error.hint, exit_code=error.exit_code)]
-
-
-def _collect_drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
-
-    return service_checks.drill_checks(config, file)
+        return [], [CheckResult("cluster", ok=False, message=error.message, hint=error.hint, exit_code=error.exit_code)]
 
 
 def _check_borg() -> str:

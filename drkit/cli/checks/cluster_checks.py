@@ -297,34 +297,27 @@ def _check_permissions(api: KubeApi, file: str) -> CheckNote:
     if missing:
         raise KubeRefused(
             403,
-            "the user of cluster.kubeconfig may not: "
-            f"{join_truncated([str(permission) for permission in missing], _MAX_LISTED)}",
+            _describe_missing(missing),
             f"grant the permissions as an administrator: kubectl apply -f drkit/cluster/{file}",
         )
     return CheckNote(f"all {len(required)} of drkit/cluster/{file}")
+
+
+def _describe_missing(permissions: list[ApiPermission]) -> str:
+    return f"the user of cluster.kubeconfig may not: {join_truncated(list(map(str, permissions)), _MAX_LISTED)}"
 
 
 def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
     namespaces = _database_namespaces(config, api)
     if not namespaces:
         return CheckNote("there is no CloudNativePG cluster", skipped=True)
-    missing = missing_permissions(
-        api,
-        (
-            replace(permission, namespace=name)
-            for permission in load_permissions(DATABASES_RBAC_FILE)
-            for name in namespaces
-        ),
-    )
-    if missing:
+    permissions = load_permissions(DATABASES_RBAC_FILE)
+    required = [replace(permission, namespace=name) for permission in permissions for name in namespaces]
+    if missing := missing_permissions(api, required):
         commands = {
             f"kubectl apply -n {permission.namespace} -f drkit/cluster/{DATABASES_RBAC_FILE}" for permission in missing
         }
-        message = (
-            "the user of cluster.kubeconfig may not: "
-            f"{join_truncated([str(permission) for permission in missing], _MAX_LISTED)}"
-        )
-        raise KubeRefused(403, message, "; ".join(sorted(commands)))
+        raise KubeRefused(403, _describe_missing(missing), "; ".join(sorted(commands)))
     return CheckNote(f"all of drkit/cluster/{DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
 
 

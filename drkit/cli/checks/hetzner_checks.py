@@ -61,12 +61,12 @@ class _NewestTopology:
             return self._result
 
     def _read(self) -> dict[str, Any]:
-        opened, verifier = open_vaults(self._config), signing.load_verifier(self._config)
-        listing = catalog.read_catalog(self._config.cluster.name, opened, verifier)
+        vaults, verifier = open_vaults(self._config), signing.load_verifier(self._config)
+        listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
         for point in listing.points:
             for source in point.complete_sources:
                 if source.name == archive_reader.TOPOLOGY:
-                    return archive_reader.read_topology(opened, source)
+                    return archive_reader.read_topology(vaults, source)
         if listing.problems:
             raise listing.problems[0]
         return {}
@@ -203,11 +203,8 @@ def _check_target(config: Config, name: str, target: Target) -> CheckNote:
     unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
     if target.provider == "hetzner" and unknown and config.cluster.token is None:
         message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
-        return CheckNote(
-            message,
-            warning=True,
-            hint=f"add them to clusters.{name}, or set cluster: {{token: …}} before the next backup",
-        )
+        hint = f"add them to clusters.{name}, or set cluster: {{token: …}} before the next backup"
+        return CheckNote(message, warning=True, hint=hint)
     return CheckNote("an SSH key for new servers is configured")
 
 
@@ -222,7 +219,7 @@ def token_checks(config: Config) -> list[CheckSpec]:
     return [
         CheckSpec(
             f"token {section}",
-            partial(_check_token, config, token, section, needs_write),
+            partial(_check_token, config, token, section, needs_write=needs_write),
             timeout_exit_code=PreflightFailed.exit_code,
         )
         for section, token, needs_write in _configured_tokens(config)
@@ -243,7 +240,7 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
             yield f"clusters.{name}.token", target.token, True
 
 
-def _check_token(config: Config, secret: Secret, section: str, needs_write: bool) -> CheckNote:
+def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> CheckNote:
     import hcloud
     import requests
 

@@ -53,11 +53,11 @@ class CheckSpec:
 
 @dataclass(frozen=True)
 class CheckResult:
-    """The result of a check. The fields are ``--json`` keys: ``what`` is the name and ``said`` the message."""
+    """The result of a check. The field names are keys of ``drkit check --json``."""
 
-    what: str
+    name: str
     ok: bool
-    said: str
+    message: str
     hint: str = ""
     exit_code: int = 0
     warning: bool = False
@@ -72,7 +72,7 @@ class CheckResult:
         return WARNING if self.warning else OK
 
     def as_json(self) -> dict[str, Any]:
-        return {"name": self.what, "status": self.status, **asdict(self)}
+        return {**asdict(self), "status": self.status}
 
 
 @dataclass
@@ -95,8 +95,8 @@ class RunningCheck:
         message = f"no answer within {self.check.timeout:.0f} s"
         hint = "check the host and the network connection, then try again"
         if self.check.warn_only:
-            return CheckResult(self.check.name, ok=True, said=message, hint=hint, warning=True)
-        return CheckResult(self.check.name, ok=False, said=message, hint=hint, exit_code=self.check.timeout_exit_code)
+            return CheckResult(self.check.name, ok=True, message=message, hint=hint, warning=True)
+        return CheckResult(self.check.name, ok=False, message=message, hint=hint, exit_code=self.check.timeout_exit_code)
 
 
 class CheckRunner:
@@ -138,11 +138,11 @@ def run_check(check: CheckSpec) -> CheckResult:
     if isinstance(note, str):
         note = CheckNote(note)
     return CheckResult(
-        check.name, ok=True, said=note.message, hint=note.hint, warning=note.warning, skipped=note.skipped
+        check.name, ok=True, message=note.message, hint=note.hint, warning=note.warning, skipped=note.skipped
     )
 
 
 def _failure_result(check: CheckSpec, error: DrkitError) -> CheckResult:
     if check.warn_only:
-        return CheckResult(check.name, ok=True, said=error.message, hint=error.hint, warning=True)
-    return CheckResult(check.name, ok=False, said=error.message, hint=error.hint, exit_code=error.exit_code)
+        return CheckResult(check.name, ok=True, message=error.message, hint=error.hint, warning=True)
+    return CheckResult(check.name, ok=False, message=error.message, hint=error.hint, exit_code=error.exit_code)

@@ -1,4 +1,4 @@
-"""Checks of supporting services: external databases, metrics, health URLs, scratch server and drill watchdog."""
+"""Checks of supporting services: databases, WAL archiving, metrics, health URLs, scratch server and watchdog."""
 
 from __future__ import annotations
 
@@ -73,8 +73,8 @@ def metrics_checks(config: Config) -> list[CheckSpec]:
 def _check_pushgateway(url: str) -> CheckNote:
     """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
     response = probe_url(f"{url.rstrip('/')}/-/ready")
-    hint = "" if response.answers else "check that the Pushgateway is running and reachable from this machine"
-    return CheckNote(f"{url}: {response.said}", warning=not response.answers, hint=hint)
+    hint = "" if response.healthy else "check that the Pushgateway is running and reachable from this machine"
+    return CheckNote(f"{url}: {response.message}", warning=not response.healthy, hint=hint)
 
 
 def _check_textfile(path: Path) -> CheckNote:
@@ -96,8 +96,8 @@ def health_checks(config: Config) -> list[CheckSpec]:
 
 def _check_health_url(url: str) -> CheckNote:
     response = probe_url(url)
-    hint = "" if response.answers else "check the application, or correct the URL under health in drkit.yaml"
-    return CheckNote(response.said, warning=not response.answers, hint=hint)
+    hint = "" if response.healthy else "check the application, or correct the URL under health in drkit.yaml"
+    return CheckNote(response.message, warning=not response.healthy, hint=hint)
 
 
 def scratch_checks(config: Config) -> list[CheckSpec]:

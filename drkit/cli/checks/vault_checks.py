@@ -93,19 +93,12 @@ class DiskSpace:
 def repository_checks(config: Config, connections: SshConnections) -> list[CheckSpec]:
     """Return checks that open each vault with each of its SSH keys."""
     checks = []
-    for key, vault in config.vaults.items():
-        name = str(key)
-        code = VaultUnreachable.exit_code
-        checks.append(
-            CheckSpec(
-                f"vault {name}",
-                partial(_check_vault, config, connections, name, vault),
-                _OPEN_TIMEOUT,
-                timeout_exit_code=code,
-            )
-        )
+    code = VaultUnreachable.exit_code
+    for name, vault in config.vaults.items():
+        action = partial(_check_vault, config, connections, name, vault)
+        checks.append(CheckSpec(f"vault {name}", action, _OPEN_TIMEOUT, timeout_exit_code=code))
         if vault.ssh.prune_key is not None:
-            pruning = partial(_check_vault, config, connections, name, vault, pruning=True)
+            pruning = partial(action, pruning=True)
             checks.append(CheckSpec(f"vault {name} with prune_key", pruning, _OPEN_TIMEOUT, timeout_exit_code=code))
     return checks
 
@@ -152,12 +145,8 @@ def _check_storage(config: Config, connections: SshConnections, vault: VaultConf
     if local_server is None:
         return note
     hint = "; ".join(filter(None, (note.hint, "use storage outside the cluster, such as a Storage Box")))
-    return replace(
-        note,
-        message=f"{note.message}; stored on {local_server}, and would be lost with the cluster",
-        warning=True,
-        hint=hint,
-    )
+    message = f"{note.message}; stored on {local_server}, and would be lost with the cluster"
+    return replace(note, message=message, warning=True, hint=hint)
 
 
 def _check_local_storage(path: Path) -> CheckNote:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def replication_checks(config: Config) -> list[CheckSpec]:
-    """Return a check of the rights, settings and programs for each archived server."""
+    """Return a check of the privileges, settings and programs for each archived server."""
     from drkit.backup.continuous.streams import configured_streams
 
     try:

@@ -58,7 +58,7 @@ def render_config(discovery: DiscoveredCluster) -> str:
         _vaults_section(discovery),
         _signing_section(),
         _databases_section(discovery),
-        *(() if discovery.database else (_health_section(discovery.pages), _drills_section(discovery))),
+        *(() if discovery.database else (_health_section(discovery.health_urls), _drills_section(discovery))),
         _escrow_section(),
         _notify_section(),
         _metrics_section(),
@@ -87,7 +87,7 @@ def _header(discovery: DiscoveredCluster) -> Iterator[str]:
         yield "#"
         yield "# Not found:"
     for item in discovery.missing:
-        yield yaml_comment(f"- {item.what}: {item.why}" + (f" ({item.hint})" if item.hint else ""))
+        yield yaml_comment(f"- {item.subject}: {item.reason}" + (f" ({item.hint})" if item.hint else ""))
 
 
 def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
@@ -106,12 +106,12 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if servers:
         yield _line("  servers:", "control plane nodes; agents are discovered through the API")
         for node in servers:
-            yield _line(f"    - {_format_node(node)}", node.trouble or "SSH works")
+            yield _line(f"    - {_format_node(node)}", node.ssh_error or "SSH works")
     else:
         yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
     agents = [node for node in discovery.machines if not node.is_server]
     for node in agents:
-        yield "  " + yaml_comment(f"agent {node.name} at {node.address}: {node.trouble or 'SSH works'}")
+        yield "  " + yaml_comment(f"agent {node.name} at {node.address}: {node.ssh_error or 'SSH works'}")
     if discovery.project is not None:
         yield _line(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
     else:
@@ -199,15 +199,15 @@ def dsn_file(database: str) -> str:
 
 
 def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
-    ordered = sorted(probes, key=lambda probe: not probe.answers)
+    ordered = sorted(probes, key=lambda probe: not probe.healthy)
     yield _line("health:", "URLs that must respond after a restore and during drills")
     for probe in ordered:
         entry = f"  - {{url: {yaml_scalar(probe.url)}}}"
-        if probe.answers:
-            yield _line(entry, probe.said)
+        if probe.healthy:
+            yield _line(entry, probe.message)
         else:
             # Line breaks in the URL are already escaped, so they cannot end the comment.
-            yield _disabled(entry, f"guessed from an Ingress; {probe.said}")
+            yield _disabled(entry, f"guessed from an Ingress; {probe.message}")
     if not ordered:
         yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
 

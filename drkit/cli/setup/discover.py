@@ -31,7 +31,7 @@ from drkit.common.redaction import register_secret
 from drkit.providers.hetzner import project
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import TypeVar
 
     from drkit.cluster.cnpg import PostgresCluster
@@ -58,7 +58,6 @@ _MAX_URLS = 50
 _HTTP_TIMEOUT = 3.0
 _HEALTHY_STATUSES = range(200, 400)
 
-_SERVER_TARGET = "server"
 
 
 @dataclass(frozen=True)
@@ -73,12 +72,12 @@ class SshLogin:
 
 @dataclass(frozen=True)
 class DiscoveredNode:
-    """A cluster node. ``trouble`` is the SSH error, or empty if login works."""
+    """A cluster node. ``ssh_error`` is empty if login works."""
 
     name: str
     address: str
     is_server: bool
-    trouble: str = ""
+    ssh_error: str = ""
 
 
 @dataclass(frozen=True)
@@ -91,11 +90,11 @@ class DiscoveredPostgres:
 
 @dataclass(frozen=True)
 class ProbedUrl:
-    """The result of requesting a URL. ``answers`` is true for a healthy status; ``said`` describes the response."""
+    """The result of requesting a URL. ``message`` describes the response."""
 
     url: str
-    answers: bool
-    said: str
+    healthy: bool
+    message: str
 
 
 @dataclass(frozen=True)
@@ -115,8 +114,8 @@ class DiscoveredProject:
 class FailedLookup:
     """An item that could not be discovered, with the reason and a hint."""
 
-    what: str
-    why: str
+    subject: str
+    reason: str
     hint: str = ""
 
 
@@ -129,7 +128,7 @@ class DiscoveredCluster:
     login: SshLogin = SshLogin()
     machines: tuple[DiscoveredNode, ...] = ()
     postgres: tuple[DiscoveredPostgres, ...] = ()
-    pages: tuple[ProbedUrl, ...] = ()
+    health_urls: tuple[ProbedUrl, ...] = ()
     project: DiscoveredProject | None = None
     vault: str = ""
     missing: tuple[FailedLookup, ...] = ()
@@ -214,13 +213,11 @@ def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpA
         hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
         search.missing.append(FailedLookup("kubeconfig", f"looked for {searched}", hint))
         return None, None
-    first: Path | None = None
     for file in existing:
         kube = search.attempt(f"kubeconfig {file}", lambda file=file: _connect(file), None)  # type: ignore[misc]
         if kube is not None:
             return file.absolute(), kube
-        first = first or file.absolute()
-    return first, None
+    return existing[0].absolute(), None
 
 
 def _connect(file: Path) -> HttpApi:
@@ -237,7 +234,7 @@ def _discover_nodes(
         problems = list(pool.map(lambda member: _test_login(member, login), cluster_members))
     discovered = []
     for member, problem in zip(cluster_members, problems, strict=True):
-        discovered.append(DiscoveredNode(member.name, member.address, member.is_server, problem.why if problem else ""))
+        discovered.append(DiscoveredNode(member.name, member.address, member.is_server, problem.reason if problem else ""))
         if problem is not None:
             search.missing.append(problem)
     return tuple(discovered)
@@ -278,11 +275,10 @@ def _discover_databases(kube: HttpApi, cluster: PostgresCluster, search: _Search
 
 
 def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
-    def list_ingresses() -> Iterator[Object]:
-        for page in kube.pages(_INGRESSES):
-            yield from page["items"]
+    def list_ingresses() -> list[Object]:
+        return [ingress for page in kube.pages(_INGRESSES) for ingress in page["items"]]
 
-    return probe_ingresses(search.attempt("Ingresses", lambda: list(list_ingresses()), []))
+    return probe_ingresses(search.attempt("Ingresses", list_ingresses, []))
 
 
 def _discover_project(
@@ -319,7 +315,7 @@ def ingress_urls(ingresses: Iterable[Object]) -> tuple[str, ...]:
 
 def probe_ingresses(ingresses: Iterable[Object]) -> tuple[ProbedUrl, ...]:
     """Request the URL of each Ingress host once."""
-    with ThreadPoolExecutor(_MAX_WORKERS, "pages") as pool:
+    with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
         return tuple(pool.map(probe_url, ingress_urls(ingresses)[:_MAX_URLS]))
 
 
@@ -329,11 +325,11 @@ def probe_url(url: str) -> ProbedUrl:
         with urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=_HTTP_TIMEOUT)) as pool:
             status = pool.request("GET", url, redirect=False, preload_content=False).status
     except (HTTPError, OSError, ValueError) as error:
-        return ProbedUrl(url, answers=False, said=f"no response ({type(error).__name__})")
-    return ProbedUrl(url, answers=status in _HEALTHY_STATUSES, said=f"HTTP {status}")
+        return ProbedUrl(url, healthy=False, message=f"no response ({type(error).__name__})")
+    return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")
 
 
-def match_project(project: project.ProjectResources, machines: Sequence[DiscoveredNode]) -> DiscoveredProject | None:
+def match_project(resources: project.ProjectResources, machines: Sequence[DiscoveredNode]) -> DiscoveredProject | None:
     """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
 
     Servers are matched by name or public address. Malformed API fields count as missing.
@@ -341,15 +337,15 @@ def match_project(project: project.ProjectResources, machines: Sequence[Discover
     names, addresses = {node.name for node in machines}, {node.address for node in machines}
     servers = [
         server
-        for server in project.get("servers", [])
+        for server in resources.get("servers", [])
         if fields.text(server, "name") in names or fields.text(server, "public_net", "ipv4", "ip") in addresses
     ]
     if not servers:
         return None
     ids = {fields.integer(server, "id") for server in servers}
-    balancer = _single_or_none([item for item in project.get("load_balancers", []) if ids & _target_ids(item)])
+    balancer = _single_or_none([item for item in resources.get("load_balancers", []) if ids & _target_ids(item)])
     networks = {fields.integer(net, "network") for server in servers for net in fields.items(server, "private_net")}
-    network = _single_or_none([item for item in project.get("networks", []) if fields.integer(item, "id") in networks])
+    network = _single_or_none([item for item in resources.get("networks", []) if fields.integer(item, "id") in networks])
     return DiscoveredProject(
         server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
         location=_most_common(_location(server) for server in servers),
@@ -357,7 +353,7 @@ def match_project(project: project.ProjectResources, machines: Sequence[Discover
         load_balancer=fields.text(balancer, "name"),
         balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
         network=fields.text(network, "name"),
-        zones=tuple(sorted(name for zone in project.get("zones", []) if (name := fields.text(zone, "name")))),
+        zones=tuple(sorted(name for zone in resources.get("zones", []) if (name := fields.text(zone, "name")))),
     )
 
 
@@ -366,7 +362,7 @@ def _target_ids(balancer: Any) -> set[int]:
     targets = [
         target for entry in fields.items(balancer, "targets") for target in (entry, *fields.items(entry, "targets"))
     ]
-    return {fields.integer(entry, _SERVER_TARGET, "id") for entry in targets} - {0}
+    return {fields.integer(entry, "server", "id") for entry in targets} - {0}
 
 
 def _location(server: Any) -> str:

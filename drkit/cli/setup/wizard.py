@@ -61,36 +61,36 @@ def run_init(request: InitRequest) -> None:
     options = replace(request.options, vault=_vault_location(request.options.vault))
     token = _storage_box_token(options.vault) if request.storage_box else ""
     if request.database:
-        found = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
+        discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
     else:
-        found = discover_cluster(options)
+        discovery = discover_cluster(options)
     if not request.as_json:
-        _print_discovery(found)
-    found, dsn = _choose_database(request, found)
-    found = _choose_name_and_vault(request, found)
+        _print_discovery(discovery)
+    discovery, dsn = _choose_database(request, discovery)
+    discovery = _choose_name_and_vault(request, discovery)
     try:
-        found, credentials = _create_credentials(request, found, dsn=dsn, token=token)
+        discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
         state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
     except OSError as error:
         raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
     # Last, so that a failed run can be repeated without --force.
-    config_file.write_config(request.to, config_file.render_config(found), force=request.force)
+    config_file.write_config(request.to, config_file.render_config(discovery), force=request.force)
     if request.as_json:
         created = [str(path) for path, is_new in credentials.items() if is_new]
-        document = json.loads(json.dumps(asdict(found), default=str))
+        document = json.loads(json.dumps(asdict(discovery), default=str))
         show_json({"written": str(request.to), "created": created, "found": document})
     else:
-        _finish(request, found, credentials)
+        _finish(request, discovery, credentials)
 
 
-def _choose_database(request: InitRequest, found: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
+def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
     """Return the setup and, if it is for one database without a cluster, a tested connection string."""
-    if not found.database and not (
+    if not discovery.database and not (
         request.interactive
-        and not found.machines
+        and not discovery.machines
         and typer.confirm("No cluster was found. Back up one PostgreSQL database?", default=True)
     ):
-        return found, ""
+        return discovery, ""
     text = os.environ.get(_DSN_VARIABLE, "").strip()
     while True:
         if not text and request.interactive:
@@ -104,8 +104,8 @@ def _choose_database(request: InitRequest, found: DiscoveredCluster) -> tuple[Di
             text = ""
         else:
             reporter().note(f"connected to {dsn.display_name}")
-            name = found.database or dsn.database or "postgres"
-            return DiscoveredCluster(found.name, vault=found.vault, database=name), text
+            name = discovery.database or dsn.database or "postgres"
+            return DiscoveredCluster(discovery.name, vault=discovery.vault, database=name), text
 
 
 def _test_connection(text: str) -> Dsn:
@@ -122,12 +122,12 @@ def _test_connection(text: str) -> Dsn:
     return dsn
 
 
-def _choose_name_and_vault(request: InitRequest, found: DiscoveredCluster) -> DiscoveredCluster:
-    name, vault = found.name or found.database or "k3s", found.vault
+def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -> DiscoveredCluster:
+    name, vault = discovery.name or discovery.database or "k3s", discovery.vault
     directory = str(request.to.with_name("backups").absolute())
     if not request.interactive:
-        return replace(found, name=name, vault=vault or (directory if found.database else ""))
-    if not found.name:
+        return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
+    if not discovery.name:
         name = typer.prompt("Name for these backups", default=name)
     while not (vault or request.storage_box):
         answer = typer.prompt("Store them in (a directory, or ssh://USER@HOST:PORT/./DIR)", default=directory)
@@ -135,7 +135,7 @@ def _choose_name_and_vault(request: InitRequest, found: DiscoveredCluster) -> Di
             vault = _vault_location(answer.strip())
         except UsageError as error:
             print(error.message, file=sys.stderr)
-    return replace(found, name=name, vault=vault)
+    return replace(discovery, name=name, vault=vault)
 
 
 def _vault_location(text: str) -> str:
@@ -153,13 +153,13 @@ def _vault_location(text: str) -> str:
 
 
 def _create_credentials(
-    request: InitRequest, found: DiscoveredCluster, *, dsn: str, token: str
+    request: InitRequest, discovery: DiscoveredCluster, *, dsn: str, token: str
 ) -> tuple[DiscoveredCluster, dict[Path, bool]]:
     """Return the setup with its final vault location, and each credential file with whether it is new."""
     directory, files = request.to.parent, {}
-    vaults = (DATABASES,) if found.database else GROUPS
+    vaults = (DATABASES,) if discovery.database else GROUPS
     if dsn:
-        path = directory / config_file.dsn_file(found.database)
+        path = directory / config_file.dsn_file(discovery.database)
         if path.exists() and path.read_text(encoding="utf-8").strip() != dsn and not request.force:
             raise config_file.file_exists_error(path)
         state.write_durably(path, f"{dsn}\n")
@@ -167,19 +167,19 @@ def _create_credentials(
     if request.storage_box:
         with reporter() as progress:
             api = connect(token, progress, timeout=600)
-            location = found.project.location if found.project else ""
-            account = create_storage_box.create_account(api, request.storage_box, found.name, location)
+            location = discovery.project.location if discovery.project else ""
+            account = create_storage_box.create_account(api, request.storage_box, discovery.name, location)
             files |= config_file.make_credentials(directory, account.url, vaults)
             create_storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
             progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
         del files[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
-        return replace(found, vault=account.url), files
-    if request.make_passphrase or request.interactive or found.database:
-        files |= config_file.make_credentials(directory, found.vault or PLACEHOLDER_VAULT_URL, vaults)
-    return found, files
+        return replace(discovery, vault=account.url), files
+    if request.make_passphrase or request.interactive or discovery.database:
+        files |= config_file.make_credentials(directory, discovery.vault or PLACEHOLDER_VAULT_URL, vaults)
+    return discovery, files
 
 
-def _finish(request: InitRequest, found: DiscoveredCluster, credentials: dict[Path, bool]) -> None:
+def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dict[Path, bool]) -> None:
     print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
     print_lines([f"written: {request.to}"])
     if credentials:
@@ -188,9 +188,9 @@ def _finish(request: InitRequest, found: DiscoveredCluster, credentials: dict[Pa
     keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
     if keys in credentials:
         print_lines([f"add the lines of {keys} to .ssh/authorized_keys on the vault's host"])
-    if not found.database and not found.kubeconfig:
+    if not discovery.database and not discovery.kubeconfig:
         print("for one PostgreSQL database instead: drkit init --force --database NAME")
-    if keys in credentials or not credentials or not (found.database or found.machines):
+    if keys in credentials or not credentials or not (discovery.database or discovery.machines):
         print(f"next: review the file, then run: drkit check{option}")
     elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
         backup(config_file=request.to)
@@ -215,16 +215,16 @@ def _print_discovery(discovery: DiscoveredCluster) -> None:
     lines = [f"kubeconfig: {discovery.kubeconfig}"] if discovery.kubeconfig else []
     for node in discovery.machines:
         role = "server" if node.is_server else "agent"
-        lines.append(f"{role}: {node.name} at {node.address}{'' if node.trouble else ', SSH works'}")
+        lines.append(f"{role}: {node.name} at {node.address}{'' if node.ssh_error else ', SSH works'}")
     lines += [
         f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
         for cluster in discovery.postgres
     ]
-    lines += [f"health URL: {probe.url}: {probe.said}" for probe in discovery.pages]
+    lines += [f"health URL: {probe.url}: {probe.message}" for probe in discovery.health_urls]
     if discovery.project is not None:
         lines.append(f"Hetzner: {discovery.project.server_type} in {discovery.project.location}")
     for item in discovery.missing:
-        lines.append(f"not found: {item.what}: {' '.join(item.why.split())}")
+        lines.append(f"not found: {item.subject}: {' '.join(item.reason.split())}")
         if item.hint:
             lines.append(f"    hint: {item.hint}")
     print_lines(map(printable, lines))

@@ -1,1 +1,1 @@
-"""Backups that a command in a pod makes and restores: MariaDB, MySQL, MongoDB, Redis, Valkey, SQLite and others."""
+"""Backups by a command in a pod: MariaDB, MySQL, MongoDB, Redis, Valkey, SQLite and custom commands."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 OPLOG = ".oplog"
-"""The name under which a MongoDB archive has the writes that happened during the dump."""
+"""The collection of a MongoDB archive that holds the writes from the time of the dump."""
 _BLOCK = 1024 * 1024
 _MAX_TABLES, _MAX_NAME = 20_000, 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
@@ -103,7 +103,7 @@ def _count_rows(text: bytes, dump: io.BufferedReader) -> int:
 
 
 def _read_mongodb(dump: io.BufferedReader) -> dict[str, int]:
-    """Follow common/archive/spec.md of github.com/mongodb/mongo-tools: a prelude, then blocks of documents."""
+    """Read a prelude, then blocks of documents (github.com/mongodb/mongo-tools, common/archive/spec.md)."""
     if dump.read(4) != b"\x6d\xe2\x99\x81":
         raise VerificationFailed("not a mongodump archive")
     while _next_document(dump):
@@ -163,7 +163,7 @@ def _read_sqlite(dump: io.BufferedReader) -> dict[str, int]:
 
 
 def _count_sqlite_rows(database: sqlite3.Connection) -> dict[str, int]:
-    """Take the precautions of https://sqlite.org/security.html. Views and virtual tables are not queried."""
+    """Count rows with the precautions of https://sqlite.org/security.html, without views and virtual tables."""
     deadline = time.monotonic() + _SQLITE_SECONDS
     database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
     database.executescript("PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON")

@@ -1,4 +1,7 @@
-"""The database servers that drkit can dump. Each has a shell script of the same name in this package."""
+"""The databases that drkit dumps with a command, and the readers that check each dump and count its records.
+
+Each preset has a shell script of the same name in this package. Dumps are untrusted input.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ class Preset:
     Attributes:
         name: empty for the user's own commands.
         unit: what the database's records are called in counts and messages.
-        images: the names of the images that keep such a database, without registry, owner and tag.
+        images: the names of the images that run such a database, without registry, owner and tag.
         is_server: the container is only a database server, so the dump replaces a backup of its volumes.
         exact: a restore yields at least the counted records. Otherwise they expire, or are not counted atomically.
     """

@@ -83,10 +83,10 @@ class WorkloadPod:
         """Return the names of the pod's volumes that may hold the dumped data."""
         mounts = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
         if self.entry.path:
-            above = [
+            enclosing = [
                 mount for mount in mounts if f"{self.entry.path}/".startswith(mount["mountPath"].rstrip("/") + "/")
             ]
-            mounts = sorted(above, key=lambda mount: len(mount["mountPath"]))[-1:]
+            mounts = sorted(enclosing, key=lambda mount: len(mount["mountPath"]))[-1:]
         elif self.preset.is_server:
             data = [mount for mount in mounts if mount["mountPath"].startswith(("/var/lib/m", "/data", "/bitnami"))]
             mounts = data or mounts

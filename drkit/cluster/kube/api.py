@@ -1,8 +1,12 @@
-"""Protocols for the Kubernetes API. Objects are raw JSON, because typed models drop unknown fields."""
+"""The protocols of the Kubernetes API, and common requests on top of them.
+
+Objects are raw JSON, because typed models drop unknown fields.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
 
@@ -15,7 +19,6 @@ if TYPE_CHECKING:
 
 Object = dict[str, Any]
 FIELD_MANAGER = "drkit"
-_NOT_FOUND = 404
 
 
 APPLICATION: Final = {"app.kubernetes.io/name": "drkit"}
@@ -217,7 +220,7 @@ def get_if_exists(api: KubeApi, path: str) -> Object | None:
     try:
         return api.get(path)
     except KubeRefused as error:
-        if error.status == _NOT_FOUND:
+        if error.status == HTTPStatus.NOT_FOUND:
             return None
         raise
 
@@ -228,5 +231,5 @@ def list_if_served(api: KubeApi, path: str) -> Iterator[Object]:
         for page in api.pages(path):
             yield from page["items"]
     except KubeRefused as error:
-        if error.status != _NOT_FOUND:
+        if error.status != HTTPStatus.NOT_FOUND:
             raise

@@ -6,6 +6,7 @@ The server quotes rejected values, which may be secret, so descriptions omit the
 from __future__ import annotations
 
 import re
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
@@ -15,12 +16,6 @@ if TYPE_CHECKING:
     from drkit.common.errors import KubeRefused, StatusCause
 
 
-_FORBIDDEN: Final = 403
-_NOT_FOUND: Final = 404
-_CONFLICT: Final = 409
-_INVALID: Final = 422
-_TOO_MANY_REQUESTS: Final = 429
-_SERVER_ERROR: Final = 500
 _MANAGER_CONFLICT: Final = "FieldManagerConflict"
 _MANAGER: Final = re.compile(r'conflict with "([^"]*)"')
 _TRANSIENT_DENIAL: Final = re.compile(
@@ -61,11 +56,11 @@ def may_replace(kind: Resource) -> bool:
 
 def is_transient(error: KubeRefused) -> bool:
     """Return whether a retry may succeed, for example once a dependency or a webhook backend exists."""
-    if error.status == _FORBIDDEN:
+    if error.status == HTTPStatus.FORBIDDEN:
         return _TRANSIENT_DENIAL.search(error.server_message) is not None
-    if error.status >= _SERVER_ERROR:
+    if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         return not is_apply_limitation(error)
-    return error.status in {_NOT_FOUND, _CONFLICT, _TOO_MANY_REQUESTS}
+    return error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS}
 
 
 def is_apply_limitation(error: KubeRefused) -> bool:
@@ -75,7 +70,7 @@ def is_apply_limitation(error: KubeRefused) -> bool:
 
 def is_conflict(error: KubeRefused) -> bool:
     """Return whether the error is a conflict with other field managers."""
-    return error.status == _CONFLICT and any(cause.reason == _MANAGER_CONFLICT for cause in error.causes)
+    return error.status == HTTPStatus.CONFLICT and any(cause.reason == _MANAGER_CONFLICT for cause in error.causes)
 
 
 def describe_conflicts(error: KubeRefused) -> str:
@@ -99,7 +94,7 @@ def _fields_by_manager(error: KubeRefused) -> dict[str, list[str]]:
 
 def is_immutable_error(error: KubeRefused) -> bool:
     """Return whether the request tried to change an immutable field."""
-    return error.status == _INVALID and any(_IMMUTABLE.search(cause.message) for cause in error.causes)
+    return error.status == HTTPStatus.UNPROCESSABLE_ENTITY and any(_IMMUTABLE.search(cause.message) for cause in error.causes)
 
 
 def changed_immutable_fields(error: KubeRefused, kind: Resource, live: Object, desired: Object) -> tuple[str, ...]:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 from contextlib import closing, contextmanager
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from urllib.parse import unquote, urlencode
 
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Resource
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.pod_exec import execute
@@ -46,16 +48,10 @@ _PAGE_DIVISOR: Final = 8
 _JSON: Final = "application/json"
 _APPLY: Final = "application/apply-patch+yaml"
 _MERGE: Final = "application/merge-patch+json"
-_GONE: Final = 410
-_UNAUTHORIZED: Final = 401
-_FORBIDDEN: Final = 403
-_NOT_FOUND: Final = 404
-_CONFLICT: Final = 409
-_BAD_REQUEST: Final = 400
 _MAX_MESSAGE_LENGTH: Final = 400
 _HINTS: Final = {
-    _UNAUTHORIZED: UNAUTHORIZED_HINT,
-    _FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
+    HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
+    HTTPStatus.FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
 }
 
 DISCOVERY_ACCEPT: Final = ", ".join(
@@ -177,7 +173,7 @@ class HttpApi:
         try:
             self._mutate("DELETE", path, {}, _JSON, options)
         except KubeRefused as error:
-            if error.status == _NOT_FOUND or (uid and error.status == _CONFLICT):
+            if error.status == HTTPStatus.NOT_FOUND or (uid and error.status == HTTPStatus.CONFLICT):
                 return False
             raise
         return True
@@ -193,7 +189,7 @@ class HttpApi:
         try:
             self._mutate("POST", f"{path}/eviction", {}, _JSON, eviction, retry=False)
         except KubeRefused as error:
-            if error.status in {_NOT_FOUND, _CONFLICT}:
+            if error.status in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
                 return False
             raise
         return True
@@ -240,21 +236,16 @@ class HttpApi:
             document: Any = json.loads(response.body, parse_constant=_reject_constant)
         except (ValueError, RecursionError):
             document = None
-        if response.status >= _BAD_REQUEST:
+        if response.status >= HTTPStatus.BAD_REQUEST:
             raise self._status_error(path, response, document)
-        if response.status >= 300 or not isinstance(document, dict):  # noqa: PLR2004 - HTTP redirects
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES or not isinstance(document, dict):
             self._raise_malformed(path)
         return document
 
     def _status_error(self, path: str, response: KubeResponse, document: Any) -> KubeRefused:
-        message = document.get("message") if isinstance(document, dict) else None
-        reason = (
-            message
-            if isinstance(message, str) and message
-            else response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
-        )
+        reason = fields.text(document, "message") or response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
         reason = " ".join(reason.split())[:_MAX_MESSAGE_LENGTH]
-        error_type = KubeExpired if response.status == _GONE else KubeRefused
+        error_type = KubeExpired if response.status == HTTPStatus.GONE else KubeRefused
         resource_path = path.partition("?")[0]
         return error_type(
             response.status,
@@ -275,9 +266,7 @@ class HttpApi:
 
 
 def _parse_causes(document: Any) -> tuple[StatusCause, ...]:
-    details = document.get("details") if isinstance(document, dict) else None
-    causes = details.get("causes") if isinstance(details, dict) else None
-    valid = [cause for cause in causes if isinstance(cause, dict)] if isinstance(causes, list) else []
+    valid = [cause for cause in fields.items(document, "details", "causes") if isinstance(cause, dict)]
     return tuple(StatusCause(*(str(cause.get(key) or "") for key in ("reason", "field", "message"))) for cause in valid)
 
 

@@ -5,7 +5,7 @@ file's directory, and inline data takes precedence over a file.
 
 The official client's loaders resolve contexts, files and inline data. Its ``load_kube_config`` is not used: it writes
 private keys to files that survive a kill, and it runs credential plugins with drkit's secrets in their environment,
-without a timeout, and goes on anonymously if they fail.
+without a timeout, and continues anonymously if they fail.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
+from drkit.common.streams import write_all
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -385,9 +386,7 @@ def _load_key_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> N
     """Load the pair through an in-memory file, because OpenSSL reads keys only from files."""
     descriptor = os.memfd_create("client-certificate")
     try:
-        view = memoryview(certificate.rstrip() + b"\n" + key)
-        while view:
-            view = view[os.write(descriptor, view) :]
+        write_all(descriptor, memoryview(certificate.rstrip() + b"\n" + key))
         # The empty password turns a terminal prompt for an encrypted key into an error.
         context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=lambda: b"")
     finally:

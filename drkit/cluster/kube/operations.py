@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Operation:
-    """An idempotent API request. Patching or deleting a missing object counts as success.
+    """An idempotent API request as a plain value. Patching or deleting a missing object counts as success.
 
     Attributes:
         description: the object's kind and name, for messages.

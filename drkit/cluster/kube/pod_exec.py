@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 from drkit.cluster.kube.streaming import PROTOCOLS, open_websocket
 from drkit.common import process
 from drkit.common.errors import SourceFailed, StartAgain
-from drkit.common.streams import widen_pipe
+from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -170,10 +170,7 @@ class WebSocketProcess:
                 self._websocket.ping()
 
     def _receive(self, write_fd: int) -> None:
-        from websockets.exceptions import (  # noqa: PLC0415 - slow to import
-            ConnectionClosed,
-            ConnectionClosedOK,
-        )
+        from websockets.exceptions import ConnectionClosed, ConnectionClosedOK  # noqa: PLC0415 - slow import
 
         try:
             with os.fdopen(write_fd, "wb", buffering=0) as pipe, suppress(ConnectionClosedOK):
@@ -191,7 +188,7 @@ class WebSocketProcess:
             return
         channel, data = message[0], message[1:]
         if channel == _STDOUT:
-            _write(pipe, self._output.feed(data))
+            write_all(pipe, memoryview(self._output.feed(data)))
         elif channel == _STDERR:
             self._stderr.append(data)
             self._stderr_size += len(data)
@@ -221,12 +218,6 @@ class _MarkerFilter:
     @property
     def complete(self) -> bool:
         return self._tail == self._marker
-
-
-def _write(descriptor: int, data: bytes) -> None:
-    view = memoryview(data)
-    while view:
-        view = view[os.write(descriptor, view) :]
 
 
 class ExecResult(NamedTuple):

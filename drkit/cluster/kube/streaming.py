@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from urllib3.exceptions import HTTPError
@@ -38,8 +39,6 @@ _TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
 _HINTS = {401: UNAUTHORIZED_HINT, 403: "grant access: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
 _CLOSE_SECONDS = 1.0
 
-ERROR: Final = "ERROR"
-_GONE: Final = 410
 _BLOCK: Final = 256 * 1024
 _MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 """Objects are at most about 2 MB."""
@@ -70,10 +69,7 @@ def open_websocket(endpoint: ApiEndpoint, path: str) -> Iterator[ClientConnectio
 
 
 def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConnection]:
-    from websockets.exceptions import (  # noqa: PLC0415 - slow to import
-        InvalidStatus,
-        WebSocketException,
-    )
+    from websockets.exceptions import InvalidStatus, WebSocketException  # noqa: PLC0415 - slow import
     from websockets.sync.client import connect  # noqa: PLC0415 - slow import
     from websockets.typing import Subprotocol  # noqa: PLC0415 - slow import
 
@@ -176,6 +172,7 @@ class ObjectWatch:
     """A ``Watch`` over a streaming response of the official client.
 
     ``kubernetes.watch.Watch`` cannot be aborted before it is iterated, and buffers events of any size.
+    Protocol: https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes
     """
 
     def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
@@ -195,7 +192,7 @@ class ObjectWatch:
                     raise TypeError(event_type)  # noqa: TRY301 - handled like a missing key
             except (ValueError, RecursionError, KeyError, TypeError) as error:
                 raise self._stream_error("malformed event") from error
-            if event_type == ERROR:
+            if event_type == "ERROR":
                 raise self._status_error(obj)
             yield event_type, obj
 
@@ -221,7 +218,7 @@ class ObjectWatch:
     def _status_error(self, status: Object) -> KubeRefused:
         code, reason = status.get("code"), str(status.get("message") or "no reason given")
         number = code if isinstance(code, int) else 0
-        error_type = KubeExpired if number == _GONE else KubeRefused
+        error_type = KubeExpired if number == HTTPStatus.GONE else KubeRefused
         return error_type(number, f"the API at {self._server} ended the watch of {self._path}: {reason}", "", reason)
 
     def _stream_error(self, reason: str) -> KubeUnreachable:

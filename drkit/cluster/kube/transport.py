@@ -40,9 +40,7 @@ MAX_RETRY_SECONDS: Final = 30.0
 _FIRST_RETRY_SECONDS: Final = 0.2
 MAX_RESPONSE_BYTES: Final = 256 * 1024 * 1024
 _BLOCK: Final = 256 * 1024
-_UNAUTHORIZED: Final = 401
-_TOO_MANY_REQUESTS: Final = 429
-_TRANSIENT_STATUSES: Final = frozenset({_TOO_MANY_REQUESTS, 502, 503, 504})
+_TRANSIENT_STATUSES: Final = frozenset({429, 502, 503, 504})
 """Status 500 is retried only for GET, because webhooks also reject writes with it."""
 _DOT_SEGMENT: Final = re.compile(r"/\.(?=\.?(?:[/?]|$))")
 _MAX_ERROR_BYTES: Final = 1024 * 1024
@@ -75,7 +73,6 @@ class KubeResponse:
     """An HTTP response from the API server."""
 
     status: int
-    content_type: str
     body: bytes
 
 
@@ -217,12 +214,13 @@ class HttpTransport:
                     raise self._unreachable_error(error) from error
                 retry_after = ""
             else:
-                if response.status == _UNAUTHORIZED and self._credentials.renewable and not renewed:
+                if response.status == HTTPStatus.UNAUTHORIZED and self._credentials.renewable and not renewed:
                     renewed = True
                     self._credentials.invalidate()
                     self.close()
                     continue
-                transient = response.status in _TRANSIENT_STATUSES or (response.status >= 500 and method == "GET")  # noqa: PLR2004 - HTTP
+                failed_read = method == "GET" and response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+                transient = failed_read or response.status in _TRANSIENT_STATUSES
                 if is_last or not transient:
                     return response
             self._pause(retry_delay(attempt, retry_after))
@@ -240,8 +238,7 @@ class HttpTransport:
             try:
                 response = stack.enter_context(self._call(client, "GET", path, {"Accept": "application/json"}, None))
                 if response.status != HTTPStatus.OK:
-                    content_type = response.headers.get("Content-Type", "")
-                    raise StreamRefused(KubeResponse(response.status, content_type, response.read(_MAX_ERROR_BYTES)))
+                    raise StreamRefused(KubeResponse(response.status, response.read(_MAX_ERROR_BYTES)))
             except (HTTPError, OSError) as error:
                 raise self._unreachable_error(error) from error
             if response.connection is not None and response.connection.sock is not None:
@@ -258,8 +255,7 @@ class HttpTransport:
             client = self._client = self._client or self._create_client()
         with self._call(client, method, path, headers, body) as response:
             content = _read_body(response, max_bytes)
-        content_type = response.headers.get("Content-Type", "")
-        return KubeResponse(response.status, content_type, content), response.headers.get("Retry-After", "")
+        return KubeResponse(response.status, content), response.headers.get("Retry-After", "")
 
     @contextmanager
     def _call(

@@ -7,9 +7,11 @@ backend rejects every request.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -101,17 +103,17 @@ _WEBHOOKS: Final = frozenset(
 class OperatorMatcher:
     """The criteria that identify a workload as an operator."""
 
-    service_namespaces: frozenset[str] = field(default_factory=frozenset)
+    service_namespaces: frozenset[str] = frozenset()
     """Namespaces with a service that backs a webhook or an aggregated API."""
-    accounts: frozenset[tuple[str, str]] = field(default_factory=frozenset)
+    accounts: frozenset[tuple[str, str]] = frozenset()
     """Service accounts (namespace, name) with cluster-wide permissions on custom resources."""
 
     def matches(self, kind: Resource, obj: Object) -> bool:
         if not can_be_operator(kind):
             return False
-        namespace = str(_at(obj, "metadata", "namespace"))
-        pod = _at(obj, "spec", "template", "spec")
-        account = str(_at(pod, "serviceAccountName") or "default")
+        namespace = str(fields.at(obj, "metadata", "namespace"))
+        pod = fields.at(obj, "spec", "template", "spec")
+        account = str(fields.at(pod, "serviceAccountName") or "default")
         return namespace in self.service_namespaces or (namespace, account) in self.accounts
 
 
@@ -122,7 +124,7 @@ def can_be_operator(kind: Resource) -> bool:
 
 def assign_phase(kind: Resource, obj: Object, operators: OperatorMatcher) -> ApplyPhase:
     """Return the phase in which an object is applied."""
-    if (kind.group, kind.plural) == _DAEMON_SETS and _at(obj, "spec", "template", "spec", "hostNetwork") is True:
+    if (kind.group, kind.plural) == _DAEMON_SETS and fields.at(obj, "spec", "template", "spec", "hostNetwork") is True:
         return ApplyPhase.NETWORK
     if operators.matches(kind, obj):
         return ApplyPhase.OPERATORS
@@ -139,11 +141,11 @@ def detect_operators(objects: Iterable[TypedObject]) -> OperatorMatcher:
         namespaces |= set(backend_namespaces(kind, obj))
         match kind.group, kind.plural:
             case "apiextensions.k8s.io", "customresourcedefinitions":
-                groups.add(str(_at(obj, "spec", "group")))
+                groups.add(str(fields.at(obj, "spec", "group")))
             case "rbac.authorization.k8s.io", "clusterroles":
-                rules[str(_at(obj, "metadata", "name"))] = _list(obj.get("rules"))
+                rules[str(fields.at(obj, "metadata", "name"))] = fields.items(obj, "rules")
             case "rbac.authorization.k8s.io", "clusterrolebindings":
-                bindings += [(str(_at(obj, "roleRef", "name")), account) for account in _service_accounts(obj)]
+                bindings += [(str(fields.at(obj, "roleRef", "name")), account) for account in _service_accounts(obj)]
     operator_roles = {name for name, role_rules in rules.items() if groups & _api_groups(role_rules)}
     return OperatorMatcher(
         frozenset(namespaces), frozenset(account for role, account in bindings if role in operator_roles)
@@ -154,29 +156,19 @@ def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
     """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
     namespaces: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:
-        namespaces = [_at(webhook, "clientConfig", "service", "namespace") for webhook in _list(obj.get("webhooks"))]
+        namespaces = [fields.at(webhook, "clientConfig", "service", "namespace") for webhook in fields.items(obj, "webhooks")]
     elif kind.plural == "customresourcedefinitions":
-        namespaces = [_at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
+        namespaces = [fields.at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
     elif kind.plural == "apiservices":
-        namespaces = [_at(obj, "spec", "service", "namespace")]
+        namespaces = [fields.at(obj, "spec", "service", "namespace")]
     yield from (namespace for namespace in namespaces if isinstance(namespace, str))
 
 
 def _service_accounts(binding: Object) -> Iterator[tuple[str, str]]:
-    for subject in _list(binding.get("subjects")):
-        if _at(subject, "kind") == "ServiceAccount":
-            yield str(_at(subject, "namespace")), str(_at(subject, "name"))
+    for subject in fields.items(binding, "subjects"):
+        if fields.at(subject, "kind") == "ServiceAccount":
+            yield str(fields.at(subject, "namespace")), str(fields.at(subject, "name"))
 
 
 def _api_groups(rules: Iterable[Any]) -> set[str]:
-    return {str(group) for rule in rules for group in _list(_at(rule, "apiGroups"))}
-
-
-def _list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []
-
-
-def _at(value: Any, *keys: str) -> Any:
-    for key in keys:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
+    return {str(group) for rule in rules for group in fields.items(rule, "apiGroups")}

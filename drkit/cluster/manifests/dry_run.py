@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from http import HTTPStatus
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
 THREADS: Final = 4
 _BATCH_SIZE: Final = 64
-_NOT_FOUND: Final = 404
 _UNTESTABLE: Final = re.compile("because it is being terminated|port is already allocated")
 
 
@@ -54,7 +54,7 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
     refused: list[RejectedObject] = []
     skipped: list[RejectedObject] = []
     remaining = iter(objects)
-    with ThreadPoolExecutor(THREADS, "rehearse") as pool:
+    with ThreadPoolExecutor(THREADS, "dry run") as pool:
         while batch := list(islice(remaining, _BATCH_SIZE)):
             for untestable, rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
                 if rejection is None:
@@ -65,7 +65,7 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
 
 
 def _holds(api: KubeApi, path: str, obj: Object) -> bool:
-    """Return whether the cluster has this very object, which is then older than the rule that refuses it."""
+    """Return whether the cluster has an identical object, which then predates the rule that rejects it."""
     try:
         return strip_generated_fields(api.get(path)) == obj
     except KubeRefused:
@@ -73,6 +73,7 @@ def _holds(api: KubeApi, path: str, obj: Object) -> bool:
 
 
 def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
+    """Return whether a dry run cannot test the object, and the rejection if there is one."""
     metadata = obj.get("metadata") or {}
     namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
     kind_name = f"{kind.api_version}/{kind.plural}"
@@ -82,10 +83,13 @@ def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, Re
         # As the manager of an earlier restore, the dry run would try to remove the bindings of claims.
         api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager="drkit-verify")
     except KubeRefused as error:
-        untestable = error.status == _NOT_FOUND or is_apply_limitation(error) or _UNTESTABLE.search(error.message)
-        return bool(untestable) or _holds(api, kind.object_path(namespace, name), obj), RejectedObject(
-            kind_name, namespace, name, error.message
+        untestable = (
+            error.status == HTTPStatus.NOT_FOUND
+            or is_apply_limitation(error)
+            or _UNTESTABLE.search(error.message) is not None
+            or _holds(api, kind.object_path(namespace, name), obj)
         )
+        return untestable, RejectedObject(kind_name, namespace, name, error.message)
     except ValueError:
         return False, RejectedObject(kind_name, namespace, name, "invalid object name")
     except RecursionError:

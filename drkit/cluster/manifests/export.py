@@ -41,7 +41,7 @@ _DEFINITIONS_GROUP: Final = "apiextensions.k8s.io"
 _METRICS_GROUP: Final = "metrics.k8s.io"
 
 
-class _Cancelled(Exception):
+class _Canceled(Exception):
     """The reader closed the archive."""
 
 
@@ -62,7 +62,7 @@ class ManifestExport:
         self._api = api
         self._discovery: Discovery = api.discover()
         self._version = str(api.get("/version").get("gitVersion", ""))
-        self._cancelled = threading.Event()
+        self._canceled = threading.Event()
         self._outage: DrkitError | None = None
         self._outage_lock = threading.Lock()
         self._error: BaseException | None = None
@@ -91,7 +91,7 @@ class ManifestExport:
         return self._details
 
     def close(self) -> None:
-        self._cancelled.set()
+        self._canceled.set()
         os.close(self._read_fd)
         self._thread.join()
 
@@ -99,7 +99,7 @@ class ManifestExport:
         try:
             with Spool() as spool:
                 self._write_all(spool)
-        except (_Cancelled, BrokenPipeError):
+        except (_Canceled, BrokenPipeError):
             self._error = SourceFailed("the manifest export was interrupted")
         except OSError as error:
             self._error = SourceFailed(f"cannot buffer the manifest export: {error.strerror}")
@@ -158,7 +158,7 @@ class ManifestExport:
 
     def _cancel(self, futures: Sequence[Future[KindListing | _FailedKind]]) -> None:
         if not all(future.done() for future in futures):
-            self._cancelled.set()
+            self._canceled.set()
             for future in futures:
                 future.cancel()
 
@@ -204,8 +204,8 @@ class ManifestExport:
                     return
 
     def _check_canceled(self) -> None:
-        if self._cancelled.is_set():
-            raise _Cancelled
+        if self._canceled.is_set():
+            raise _Canceled
 
 
 def exportable_kinds(resources: Sequence[Resource]) -> list[Resource]:
@@ -249,5 +249,5 @@ def build_details(
             }
             for listing in complete
         },
-        "lacking": missing,
+        "unreadable": missing,
     }

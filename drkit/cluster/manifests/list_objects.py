@@ -9,6 +9,7 @@ import tempfile
 import threading
 import zlib
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -21,14 +22,12 @@ from drkit.common.yaml_writer import dump_yaml
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import TracebackType
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
 
 
 ATTEMPTS: Final = 3
 """How often to start a list whose continue token expires."""
-_GONE: Final = 410
 
 SPOOL_MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Beyond this compressed size, the spool moves to an anonymous file."""
@@ -70,7 +69,7 @@ class Spool:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self._file.close()
 
     def put(self, content: bytes) -> SpooledItem:
@@ -131,7 +130,7 @@ class KindListing:
         """
         version = str(page["metadata"].get("resourceVersion") or "")
         if self.listed and version != self.resource_version:
-            raise KubeExpired(_GONE, f"the pages of {self.kind.path} have different resource versions")
+            raise KubeExpired(HTTPStatus.GONE, f"the pages of {self.kind.path} have different resource versions")
         self.resource_version = version
         files: list[bytes] = []
         archive = TarWriter(files.append)
@@ -169,7 +168,7 @@ class KindListing:
                 raise KubeRefused(0, f"the list {self.kind.path} contains an object without a name")
             key = f"{namespace}/{name}"
             if key in self._seen:
-                raise KubeExpired(_GONE, f"the list {self.kind.path} contains {key} twice")
+                raise KubeExpired(HTTPStatus.GONE, f"the list {self.kind.path} contains {key} twice")
             self._seen.add(key)
             keyed.append((key, name, namespace, item))
         keyed.sort(key=lambda row: row[0])

@@ -83,12 +83,8 @@ def _diff_fields(old: Object, new: Object, *, is_secret: bool) -> tuple[FieldCha
         if path != (".apiVersion",):
             hidden = _may_be_secret(path, is_secret=is_secret)
             change = ADDED if before is _ABSENT else REMOVED if after is _ABSENT else CHANGED
-            field_path = "".join(path).removeprefix(".")
-            changes.append(
-                FieldChange(
-                    field_path, change, _format_value(before, hidden=hidden), _format_value(after, hidden=hidden)
-                )
-            )
+            values = (_format_value(value, hidden=hidden) for value in (before, after))
+            changes.append(FieldChange("".join(path).removeprefix("."), change, *values))
     return tuple(changes)
 
 

@@ -206,7 +206,7 @@ def extract_export(
     directory: Path,
     more: Iterable[tuple[str, Iterable[bytes]]] = (),
 ) -> int:
-    """Atomically extract an export and ``more`` files into a new private directory, and return the file count.
+    """Atomically extract an export and ``extra_files`` into a new private directory, and return the file count.
 
     Raises:
         TargetNotEmpty: the directory exists.

@@ -50,7 +50,6 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
     ("storage.k8s.io", "csistoragecapacities"): SkipRule.NODE_STATE,
     ("storage.k8s.io", "volumeattachments"): SkipRule.NODE_STATE,
 }
-_PER_NAMESPACE_CONFIG_MAPS: Final = frozenset({"kube-root-ca.crt"})
 _NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM: Final = "kube-system"
 _API_SERVER_CONFIG_MAPS: Final = frozenset(
@@ -102,8 +101,7 @@ def skip_reason(obj: Object, kind: Resource) -> str:
         return kind_reason
     if "create" not in kind.verbs:
         return SkipRule.CLUSTER_GENERATED
-    metadata = obj.get("metadata")
-    metadata = metadata if isinstance(metadata, dict) else {}
+    metadata = fields.mapping(obj, "metadata")
     # An owner cannot regenerate the same passwords or certificates.
     if (kind.group, kind.plural) != ("", "secrets") and (reason := _skip_dependent(obj, kind)):
         return reason
@@ -162,11 +160,6 @@ def was_chosen(obj: Object, field: str) -> bool:
     return f'"{field}":' in applied or f'"f:{field}":' in json.dumps(managed)
 
 
-def _mapping(obj: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    value = obj.get(key)
-    return value if isinstance(value, dict) else {}
-
-
 def _is_one_of(value: Any, choices: Collection[str]) -> bool:
     return isinstance(value, str) and value in choices
 
@@ -174,20 +167,17 @@ def _is_one_of(value: Any, choices: Collection[str]) -> bool:
 def _skip_secret(obj: Object, metadata: Mapping[str, Any]) -> str:
     if obj.get("type") == "bootstrap.kubernetes.io/token":
         return SkipRule.CLUSTER_IDENTITY
-    if _mapping(metadata, "labels").get("cert-manager.io/next-private-key") == "true":
+    if fields.mapping(metadata, "labels").get("cert-manager.io/next-private-key") == "true":
         return SkipRule.OWNER_GENERATED
-    if metadata.get("namespace") == _KUBE_SYSTEM:
-        name = str(metadata.get("name"))
-        if name.endswith(_NODE_PASSWORD_SUFFIX):
-            return SkipRule.CLUSTER_IDENTITY
-        if name == "k3s-serving":
-            return SkipRule.CLUSTER_IDENTITY
+    name = str(metadata.get("name"))
+    if metadata.get("namespace") == _KUBE_SYSTEM and (name == "k3s-serving" or name.endswith(_NODE_PASSWORD_SUFFIX)):
+        return SkipRule.CLUSTER_IDENTITY
     return ""
 
 
 def _skip_config_map(_: Object, metadata: Mapping[str, Any]) -> str:
     name = metadata.get("name")
-    if _is_one_of(name, _PER_NAMESPACE_CONFIG_MAPS):
+    if name == "kube-root-ca.crt":
         return SkipRule.CLUSTER_GENERATED
     if _is_one_of(name, _API_SERVER_CONFIG_MAPS) and metadata.get("namespace") == _KUBE_SYSTEM:
         return SkipRule.CLUSTER_GENERATED
@@ -197,24 +187,20 @@ def _skip_config_map(_: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_pod(obj: Object, metadata: Mapping[str, Any]) -> str:
-    if _is_one_of(_mapping(obj, "status").get("phase"), {"Succeeded", "Failed"}):
+    if _is_one_of(fields.mapping(obj, "status").get("phase"), {"Succeeded", "Failed"}):
         return SkipRule.FINISHED
-    if "kubernetes.io/config.mirror" in _mapping(metadata, "annotations"):
+    if "kubernetes.io/config.mirror" in fields.mapping(metadata, "annotations"):
         return SkipRule.NODE_STATE
     return ""
 
 
 def _skip_job(obj: Object, _: Mapping[str, Any]) -> str:
-    conditions = _mapping(obj, "status").get("conditions")
-    for condition in conditions if isinstance(conditions, list) else []:
-        ended = isinstance(condition, dict) and _is_one_of(condition.get("type"), {"Complete", "Failed"})
-        if ended and condition.get("status") == "True":
-            return SkipRule.FINISHED
-    return ""
+    finished = fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed")
+    return SkipRule.FINISHED if finished else ""
 
 
 def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
-    labels, annotations = _mapping(metadata, "labels"), _mapping(metadata, "annotations")
+    labels, annotations = fields.mapping(metadata, "labels"), fields.mapping(metadata, "annotations")
     generated = (
         labels.get("endpoints.kubernetes.io/managed-by") == "endpoint-controller"
         or "endpoints.kubernetes.io/last-change-trigger-time" in annotations
@@ -226,15 +212,13 @@ def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_endpoint_slice(_: Object, metadata: Mapping[str, Any]) -> str:
-    labels = _mapping(metadata, "labels")
-    manager = labels.get("endpointslice.kubernetes.io/managed-by")
-    generated = isinstance(manager, str) and manager.endswith(".k8s.io")
+    generated = fields.text(metadata, "labels", "endpointslice.kubernetes.io/managed-by").endswith(".k8s.io")
     return SkipRule.OWNER_GENERATED if generated or _is_kubernetes_service(metadata) else ""
 
 
 def _skip_daemon_set(_: Object, metadata: Mapping[str, Any]) -> str:
     # The name ends with the service's UID, which differs in a new cluster.
-    is_service_lb = "svccontroller.k3s.cattle.io/svcname" in _mapping(metadata, "labels")
+    is_service_lb = "svccontroller.k3s.cattle.io/svcname" in fields.mapping(metadata, "labels")
     return SkipRule.CLUSTER_GENERATED if is_service_lb else ""
 
 
@@ -247,7 +231,7 @@ def _is_kubernetes_service(metadata: Mapping[str, Any]) -> bool:
 
 
 def _skip_api_service(_: Object, metadata: Mapping[str, Any]) -> str:
-    automanaged = "kube-aggregator.kubernetes.io/automanaged" in _mapping(metadata, "labels")
+    automanaged = "kube-aggregator.kubernetes.io/automanaged" in fields.mapping(metadata, "labels")
     return SkipRule.CLUSTER_GENERATED if automanaged else ""
 
 
@@ -256,19 +240,18 @@ def _skip_service_cidr(_: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_flow_control(_: Object, metadata: Mapping[str, Any]) -> str:
-    auto_updated = _mapping(metadata, "annotations").get("apf.kubernetes.io/autoupdate-spec") == "true"
+    auto_updated = fields.mapping(metadata, "annotations").get("apf.kubernetes.io/autoupdate-spec") == "true"
     return SkipRule.CLUSTER_GENERATED if auto_updated else ""
 
 
 def _skip_volume(obj: Object, _: Mapping[str, Any]) -> str:
-    on_node = stores_on_nodes(provisioner(obj)) or _mapping(obj, "spec").keys() & {"hostPath", "local"}
+    on_node = stores_on_nodes(provisioner(obj)) or fields.mapping(obj, "spec").keys() & {"hostPath", "local"}
     return SkipRule.LOST_VOLUME if provisioner(obj) and on_node else ""
 
 
 def is_packaged_chart(obj: Object) -> bool:
     """Return whether a HelmChart ships with k3s."""
-    chart = _mapping(obj, "spec").get("chart")
-    return isinstance(chart, str) and chart.startswith(_PACKAGED_CHART)
+    return fields.text(obj, "spec", "chart").startswith(_PACKAGED_CHART)
 
 
 def _skip_helm_chart(obj: Object, _: Mapping[str, Any]) -> str:
@@ -327,25 +310,25 @@ def is_claim(obj: Object) -> bool:
 
 def unbind_claim(obj: Object) -> Object:
     """Return a claim that gets a new volume. Other objects are returned as they are."""
-    return {**obj, "spec": _strip_claim(obj, _mapping(obj, "spec"))} if is_claim(obj) else obj
+    return {**obj, "spec": _strip_claim(obj, fields.mapping(obj, "spec"))} if is_claim(obj) else obj
 
 
 def without_cluster_ip(service: Object) -> Object:
     """Return a Service whose address the cluster assigns. A headless Service stays headless."""
-    spec = _mapping(service, "spec")
+    spec = fields.mapping(service, "spec")
     return service if spec.get("clusterIP") == "None" else {**service, "spec": _without(spec, _ADDRESS_FIELDS)}
 
 
 def _without_token(secret: Object) -> Object:
     """Remove what the old cluster issued, so that the new cluster fills the Secret."""
-    metadata = dict(_mapping(secret, "metadata"))
-    metadata["annotations"] = _without(_mapping(metadata, "annotations"), ("kubernetes.io/service-account.uid",))
-    if labels := _mapping(metadata, "labels"):
+    metadata = dict(fields.mapping(secret, "metadata"))
+    metadata["annotations"] = _without(fields.mapping(metadata, "annotations"), ("kubernetes.io/service-account.uid",))
+    if labels := fields.mapping(metadata, "labels"):
         metadata["labels"] = _without(labels, (key for key in labels if key.startswith("kubernetes.io/legacy-token-")))
     return {
         **secret,
         "metadata": metadata,
-        "data": _without(_mapping(secret, "data"), ("token", "ca.crt", "namespace")),
+        "data": _without(fields.mapping(secret, "data"), ("token", "ca.crt", "namespace")),
     }
 
 

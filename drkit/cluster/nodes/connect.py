@@ -7,8 +7,7 @@ import subprocess
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from drkit.cluster.nodes import remote_process
-from drkit.cluster.nodes.remote_process import WatchedNode
+from drkit.cluster.nodes.remote_process import WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
@@ -44,11 +43,11 @@ def _can_listen(family: int, sockaddr: tuple[object, ...]) -> bool:
 class LocalNode(WatchedNode):
     """The node that drkit itself runs on."""
 
-    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> remote_process.WatchedProcess:
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
         # The kernel kills drkit's direct children when drkit dies. Forking lets the watcher survive to clean up.
-        command = ["setsid", "--fork", "--wait", *remote_process.watcher_command(argv, size=size, deadline=deadline)]
+        command = ["setsid", "--fork", "--wait", *watcher_command(argv, size=size, deadline=deadline)]
         child = process.spawn(command, env=process.clean_environment(), stdin=subprocess.PIPE)
-        return remote_process.WatchedProcess(child, self.name, argv, self._lost_status_error)
+        return WatchedProcess(child, self.name, argv, self._lost_status_error)
 
     def _lost_status_error(self, stderr: str) -> NodeUnreachable:
         return NodeUnreachable(f"{self.name}: a program's exit status was lost\n{process.tail(stderr)}")

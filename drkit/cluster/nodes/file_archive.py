@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
-from drkit.common import tar
 from drkit.common.errors import VerificationFailed
-from drkit.common.tar import EntryType, TarEntry, read_tar
+from drkit.common.tar import EntryType, TarEntry, TarWriter, read_tar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -86,9 +85,9 @@ def repack(
     Raises:
         VerificationFailed: the archive is damaged or has an unsupported entry.
     """
-    writer = tar.TarWriter(write)
+    writer = TarWriter(write)
     index = {}
-    for entry, content in tar.read_tar(source):
+    for entry, content in read_tar(source):
         replaced = entry.kind is EntryType.SYMLINK and any(
             f"{file.name}/".startswith(f"{entry.name}/") for file, _ in extra_files
         )
@@ -107,7 +106,7 @@ def list_archive(source: TarInput) -> dict[str, Any]:
     return repack(source, lambda _: None)
 
 
-def _copy_entry(entry: TarEntry, content: EntryReader, writer: tar.TarWriter) -> dict[str, str]:
+def _copy_entry(entry: TarEntry, content: EntryReader, writer: TarWriter) -> dict[str, str]:
     match entry.kind:
         case EntryType.FILE:
             digest = hashlib.sha256()

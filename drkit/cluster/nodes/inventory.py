@@ -1,4 +1,4 @@
-"""The nodes of a cluster, with their names, roles and addresses."""
+"""The nodes of a cluster: list them, connect to them, and collect the facts that a rebuild needs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.cluster.kube.client import HttpApi
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.sections import ClusterConfig, Server
 
@@ -61,8 +60,8 @@ def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) 
 def _configured_member(server: Server, from_api: dict[str, ClusterMember]) -> ClusterMember:
     """Complete a configured server from its Node. Without an address it keeps its name, which ssh may resolve."""
     by_address = (member for member in from_api.values() if member.address == server.address)
-    known = from_api.get(server.name) or next(by_address, ClusterMember(server.name, server.name, is_server=True))
-    return ClusterMember(server.name, server.address or known.address, is_server=True, api_port=known.api_port)
+    listed = from_api.get(server.name) or next(by_address, ClusterMember(server.name, server.name, is_server=True))
+    return ClusterMember(server.name, server.address or listed.address, is_server=True, api_port=listed.api_port)
 
 
 def _parse_member(node: Object) -> ClusterMember:
@@ -75,7 +74,7 @@ def _parse_member(node: Object) -> ClusterMember:
     )
 
 
-def cluster_machines(cluster: ClusterConfig, client: HttpApi | None) -> tuple[ClusterMember, ...]:
+def cluster_machines(cluster: ClusterConfig, client: KubeApi | None) -> tuple[ClusterMember, ...]:
     """Return the cluster's machines, or only the configured servers if the API request fails."""
     try:
         listed = list_nodes(client) if client is not None else []

@@ -1,4 +1,12 @@
-"""The protocol for running programs and transferring files on a node."""
+"""The ``Node`` protocol, and its implementation with a watcher script that keeps programs from outliving drkit.
+
+The watcher reads stdin until EOF, which arrives when drkit closes the stream, dies or loses the connection. It then
+kills the program's process group. If the program exits first, the watcher reports the exit status on stderr; without
+that line the status is unknown.
+
+The script needs only POSIX tools and ``setsid``. The two halves of its pipeline share a process group and notify each
+other by signaling that group.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.ssh_connection import SshConnection
 
 
-_BLOCK = 256 * 1024
+_RELAY_BLOCK = 256 * 1024
 _ACCEPT_RETRY_SECONDS = 0.1
 
 _log = logging.getLogger(__name__)
@@ -29,9 +29,10 @@ _log = logging.getLogger(__name__)
 
 @contextmanager
 def forward_port(connection: SshConnection, target: tuple[str, int], *, private: bool) -> Iterator[int]:
-    """Yield a port on 127.0.0.1 that leads to ``target``. A ``private`` port refuses other local users.
+    """Yield a port on 127.0.0.1 that is forwarded to ``target``, like ``ssh -L``, which paramiko does not offer.
 
-    The port closes with the SSH connection. That is how callers tell a broken tunnel from a target that is down.
+    A ``private`` port refuses other local users. The port closes with the SSH connection, which lets callers
+    distinguish a broken tunnel from a target that is down.
     """
 
     def accept() -> None:
@@ -78,7 +79,7 @@ def _relay(client: socket.socket, channel: Channel) -> None:
 
 def _copy(source: socket.socket | Channel, sink: socket.socket | Channel) -> None:
     with suppress(OSError):
-        while block := source.recv(_BLOCK):
+        while block := source.recv(_RELAY_BLOCK):
             sink.sendall(block)
     with suppress(OSError):
         sink.shutdown(socket.SHUT_WR)

@@ -19,7 +19,7 @@ import subprocess
 import threading
 import time
 from abc import ABC, abstractmethod
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import IO, TYPE_CHECKING, Protocol
 
 from drkit.cluster.nodes.node import GRACE_SECONDS, MAX_FILE_BYTES
@@ -30,7 +30,7 @@ from drkit.common.redaction import mask
 from drkit.common.streams import write_all
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from drkit.common.errors import NodeUnreachable
     from drkit.common.streams import ProcessOutput
@@ -146,12 +146,6 @@ def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | Non
     return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
 
 
-class LostStatusHandler(Protocol):
-    """Builds the error for a program whose exit status never arrived."""
-
-    def __call__(self, stderr: str) -> NodeUnreachable: ...
-
-
 class WatcherChild(Protocol):
     """A running watcher, with the interface of ``subprocess.Popen``. A negative status means that it was lost."""
 
@@ -178,9 +172,10 @@ class WatchedProcess:
         child: the watcher, with pipes for all three streams.
         node: the node's name, for messages.
         argv: the program's command line, for messages.
+        on_lost_status: builds the error from stderr if the exit status never arrives.
     """
 
-    def __init__(self, child: WatcherChild, node: str, argv: Sequence[str], on_lost_status: LostStatusHandler) -> None:
+    def __init__(self, child: WatcherChild, node: str, argv: Sequence[str], on_lost_status: Callable[[str], NodeUnreachable]) -> None:
         assert child.stdin is not None  # noqa: S101 - opened by spawn
         assert child.stdout is not None  # noqa: S101 - opened by spawn
         assert child.stderr is not None  # noqa: S101 - opened by spawn
@@ -300,20 +295,14 @@ class WatchedNode(ABC):
         """
 
     def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
-        running = self._start(argv, len(stdin), deadline)
-        try:
+        with closing(self._start(argv, len(stdin), deadline)) as running:
             running.feed(stdin)
             return running.collect(deadline)
-        finally:
-            running.close()
 
     @contextmanager
     def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
-        running = self._start(argv, 0, None)
-        try:
+        with closing(self._start(argv, 0, None)) as running:
             yield running
-        finally:
-            running.close()
 
     def read(self, path: str) -> bytes | None:
         result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)
@@ -332,12 +321,9 @@ class WatchedNode(ABC):
             raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
 
     def _feed(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
-        running = self._start(argv, size, None)
-        try:
+        with closing(self._start(argv, size, None)) as running:
             running.feed_all(blocks, size)
             return running.collect(MAX_RUN_SECONDS)
-        finally:
-            running.close()
 
     def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
         result = self._feed(argv, blocks, size)

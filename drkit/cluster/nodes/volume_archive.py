@@ -127,8 +127,8 @@ def replace_command(path: str) -> list[str]:
 
 def subset_command(path: str, names: Sequence[str]) -> list[str]:
     """Return the command that archives those of the names that exist, and their parent directories."""
-    above = sorted({parent for name in names for parent in parents(name)})
-    directories, trees = ([name if name == "." else f"./{name}" for name in group] for group in (above, names))
+    ancestors = sorted({parent for name in names for parent in parents(name)})
+    directories, trees = ([name if name == "." else f"./{name}" for name in group] for group in (ancestors, names))
     return _without_symlinks(path, _ARCHIVE_SCRIPT, "--no-recursion", *directories, "--recursion", *trees)
 
 
@@ -138,7 +138,10 @@ def stage_command(path: str) -> list[str]:
 
 
 def publish_command(path: str, unwanted: Sequence[str]) -> list[str]:
-    """Return the command that deletes unwanted staged files, then moves the NUL-terminated names on stdin in place."""
+    """Return the command that deletes the staged files in ``discard``, then moves the others into place.
+
+    The names to move are read from stdin, NUL-terminated.
+    """
     return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, *unwanted)
 
 
@@ -252,7 +255,7 @@ def _read_entries(source: TarInput) -> Iterator[tuple[tarfile.TarInfo, VolumeFil
     end = 0
     try:
         with tarfile.open(
-            fileobj=cast("IO[bytes]", _FileAdapter(source)), mode="r|", encoding="utf-8", errors="surrogateescape"
+            fileobj=cast("IO[bytes]", source), mode="r|", encoding="utf-8", errors="surrogateescape"
         ) as archive:
             for member in _members(archive):
                 name = _safe_name(member)
@@ -273,16 +276,6 @@ def _read_entries(source: TarInput) -> Iterator[tuple[tarfile.TarInfo, VolumeFil
         pass
     if "." not in names:
         raise VerificationFailed("the archive has no root directory")
-
-
-class _FileAdapter:
-    """Presents a source as a file for ``tarfile``."""
-
-    def __init__(self, source: TarInput) -> None:
-        self._source = source
-
-    def read(self, size: int) -> bytes:
-        return self._source.read(size)
 
 
 def _members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:

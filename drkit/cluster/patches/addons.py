@@ -18,6 +18,7 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.cluster import k3s
+from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.connect import connect_node
@@ -230,10 +231,9 @@ def _parse_document(name: str, text: str) -> Mapping[str, Any]:
 
 
 def _identity(obj: Mapping[str, Any]) -> tuple[str, str, str, str]:
-    metadata = obj.get("metadata")
-    values: Mapping[str, Any] = metadata if isinstance(metadata, dict) else {}
+    metadata = fields.mapping(obj, "metadata")
     group = str(obj.get("apiVersion", "")).rpartition("/")[0]
-    return group, str(obj.get("kind", "")), str(values.get("namespace", "")), str(values.get("name", ""))
+    return group, str(obj.get("kind", "")), str(metadata.get("namespace", "")), str(metadata.get("name", ""))
 
 
 def _desired_state(obj: Object) -> Object:

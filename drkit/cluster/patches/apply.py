@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 from ruamel.yaml import YAML
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.cluster.manifests.object_diff import FieldChange, ObjectChange
+    from drkit.cluster.manifests.object_diff import ObjectChange
     from drkit.common.config.patch_section import ObjectPatch
 
 
@@ -35,14 +36,8 @@ _REVISION_ANNOTATION: Final = "deployment.kubernetes.io/revision"
 _VALUES_FIELD: Final = "valuesContent"
 """The field of HelmChart and HelmChartConfig that holds YAML as text."""
 
-UNCHANGED, DRIFTED, APPLIED, CONFLICT, REFUSED, FORBIDDEN = (
-    "kept",
-    "drifted",
-    "applied",
-    "conflict",
-    "refused",
-    "forbidden",
-)
+UNCHANGED, DRIFTED, APPLIED = "unchanged", "drifted", "applied"
+CONFLICT, REFUSED, FORBIDDEN = "conflict", "refused", "forbidden"
 
 _STATE_MESSAGES: Final = {
     UNCHANGED: "as declared",
@@ -56,10 +51,8 @@ _STATE_MESSAGES: Final = {
 PATCH_FIELD_MANAGER: Final = "drkit-patches"
 """Differs from the manager that restores objects. Otherwise a patch would remove the fields that it omits."""
 _DRKIT_MANAGERS: Final = frozenset({PATCH_FIELD_MANAGER, FIELD_MANAGER})
-_HTTP_FORBIDDEN: Final = 403
 _RBAC_MESSAGES: Final = ("cannot get resource", "cannot patch resource")
 """Distinguish RBAC denials from admission denials, which have the same status."""
-_NOT_FOUND: Final = "object not found"
 
 
 @dataclass(frozen=True)
@@ -69,7 +62,7 @@ class PatchResult:
     Attributes:
         number: zero-based index under ``patches``.
         subject: the object, such as ``Deployment kube-system/coredns``.
-        state: ``kept`` (unchanged), ``drifted``, ``applied``, ``conflict`` (other managers own the fields and
+        state: ``unchanged``, ``drifted``, ``applied``, ``conflict`` (other managers own the fields and
             ``take_over`` is not set), ``refused``, or ``forbidden`` (denied by RBAC).
         change: the difference; None if there is none or it is unknown.
         owners: the conflicting field managers, such as ``kubectl: .spec.replicas``.
@@ -101,7 +94,7 @@ class PatchResult:
             "state": self.state,
             "change": self.change.as_json() if self.change else None,
             "owners": self.owners,
-            "why": self.reason,
+            "reason": self.reason,
             "note": self.note,
         }
 
@@ -173,13 +166,10 @@ def _format_details(result: PatchResult) -> Iterator[str]:
         yield f"set by {result.owners}"
     if result.change is not None and result.change.change == ADDED:
         yield "object not found" if result.state != APPLIED else "object created"
-    yield from (_format_field_change(change) for change in (result.change.fields if result.change else ()))
+    for change in result.change.fields if result.change else ():
+        yield f"{change.path}: {change.before or '(unset)'} -> {change.after or '(unset)'}"
     if result.note:
         yield f"note: {result.note}"
-
-
-def _format_field_change(change: FieldChange) -> str:
-    return f"{change.path}: {change.before or '(unset)'} -> {change.after or '(unset)'}"
 
 
 @dataclass(frozen=True)
@@ -257,7 +247,8 @@ def check_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> 
         ConfigurationError: the cluster does not serve the kind of a patch.
         KubeUnreachable: the API is unreachable.
     """
-    return tuple(_try_patch(api, patch, dry_run=True, take_over=False) for patch in _discover_and_resolve(api, patches))
+    resolved = resolve_patches(patches, api.discover().resources)
+    return tuple(_try_patch(api, patch, dry_run=True, take_over=False) for patch in resolved)
 
 
 def apply_declared_patches(
@@ -272,29 +263,21 @@ def apply_declared_patches(
         ConfigurationError: the cluster does not serve the kind of a patch; nothing was changed.
         KubeUnreachable: the API is unreachable.
     """
-    return tuple(
-        _try_patch(api, patch, dry_run=False, take_over=take_over) for patch in _discover_and_resolve(api, patches)
-    )
-
-
-def _discover_and_resolve(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -> tuple[ResolvedPatch, ...]:
-    return resolve_patches(patches, api.discover().resources)
+    resolved = resolve_patches(patches, api.discover().resources)
+    return tuple(_try_patch(api, patch, dry_run=False, take_over=take_over) for patch in resolved)
 
 
 def _try_patch(api: KubeApi, patch: ResolvedPatch, *, dry_run: bool, take_over: bool) -> PatchResult:
     try:
         live = get_if_exists(api, patch.path)
         if live is None and not patch.create:
-            return PatchResult(patch.number, str(patch), REFUSED, reason=_NOT_FOUND)
+            return PatchResult(patch.number, str(patch), REFUSED, reason="object not found")
         return _server_side_apply(
             api, patch, live, dry_run=dry_run, take_over=take_over or patch.take_over or patch.own
         )
     except KubeRefused as error:
-        state = (
-            FORBIDDEN
-            if error.status == _HTTP_FORBIDDEN and any(phrase in error.server_message for phrase in _RBAC_MESSAGES)
-            else REFUSED
-        )
+        denied = error.status == HTTPStatus.FORBIDDEN and any(text in error.server_message for text in _RBAC_MESSAGES)
+        state = FORBIDDEN if denied else REFUSED
         return PatchResult(patch.number, str(patch), state, reason=api_errors.describe_error(error))
 
 

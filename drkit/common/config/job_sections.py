@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from drkit import __version__
+from drkit.common.config.sections import Model
 from drkit.common.config.time_formats import Cron, Seconds, Zone
 
 NAMESPACE_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"
@@ -17,10 +18,8 @@ NAMESPACE_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"
 Port = Annotated[int, Field(ge=1, le=65535)]
 
 
-class JobConfig(BaseModel):
+class JobConfig(Model):
     """The schedule of a job. A plain string is short for ``{cron: …}``."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     cron: Cron
     """Minute, hour, day of month, month and day of week. Sunday is 0."""
@@ -37,6 +36,7 @@ class DrillJob(JobConfig):
     """The schedule and suite of automatic drills."""
 
     suite: str = Field(default="nightly", pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$")
+    """The suite of scenarios to run, as in ``drkit drill run --suite``."""
 
 
 class HardenJob(JobConfig):
@@ -63,10 +63,8 @@ class RehearsalJob(JobConfig):
         return self
 
 
-class ScheduleConfig(BaseModel):
+class ScheduleConfig(Model):
     """Scheduled jobs other than backups, which are scheduled on their vaults. ``null`` disables a job."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     external: bool = False
     """Tells ``drkit status`` that cron or another machine runs the jobs."""
@@ -75,7 +73,9 @@ class ScheduleConfig(BaseModel):
     limit: Seconds = Field(default=12 * 3600.0, gt=0)
     """The default time limit of a job."""
     prune: JobConfig | None = JobConfig(cron="30 4 * * *")
+    """Runs ``drkit prune``, which applies the retention policies."""
     verify: JobConfig | None = JobConfig(cron="0 5 * * 1-6")
+    """Runs ``drkit verify``, which compares archives with their checksums."""
     verify_deep: JobConfig | None = JobConfig(cron="0 5 * * 0")
     """Includes a normal verification, which is why ``verify`` skips Sundays."""
     harden: HardenJob | None = HardenJob(cron="*/15 * * * *")
@@ -88,13 +88,13 @@ class ScheduleConfig(BaseModel):
     rehearsal: RehearsalJob | None = None
 
 
-class CronJobsConfig(BaseModel):
+class CronJobsConfig(Model):
     """Settings for ``drkit cronjobs render``. The jobs have the same schedules as with ``drkit schedule``."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
     image: str = Field(default=f"drkit:{__version__}", pattern=r"^[a-z0-9][A-Za-z0-9._/:@-]*$")
+    """The drkit container image that the pods run."""
     namespace: str = Field(default="drkit", pattern=NAMESPACE_PATTERN)
+    """The namespace of the CronJobs and their Secrets. It must not contain a database that is backed up."""
     api: list[IPv4Network | IPv6Network] = []
     """Addresses of the API's Service and the servers. If empty, pods may reach any address on 443 and 6443."""
     storage: str = Field(default="2Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
@@ -102,6 +102,7 @@ class CronJobsConfig(BaseModel):
     roam: bool = False
     """Whether backups keep cache and state in the pod, so that no local-path claim ties them to a node."""
     storage_class: str | None = None
+    """The StorageClass of the jobs' volumes. Default: the cluster's default class."""
     scratch: str = Field(default="20Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
     """Scratch space for the largest database that a deep verification restores."""
     ports: list[Port] = [443]
@@ -127,10 +128,8 @@ def validate_gateway_url(url: str) -> str:
     return url
 
 
-class MetricsScope(BaseModel):
+class MetricsScope(Model):
     """The subset of metrics that one pod publishes. Set by ``drkit cronjobs render``."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     name: str
     """The pod's job, which has its own Pushgateway group."""
@@ -138,10 +137,8 @@ class MetricsScope(BaseModel):
     """The vaults that the pod sees completely. Each has its own group, which includes its sources."""
 
 
-class MetricsConfig(BaseModel):
+class MetricsConfig(Model):
     """Where ``drkit schedule`` publishes metrics after each job."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     push: Annotated[str, AfterValidator(validate_gateway_url)] | None = None
     """The URL of a Pushgateway."""

@@ -95,9 +95,9 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     parsed = yaml_validation.validate(path, text, _CONFIG_DOCUMENT, Config)
     config = _resolve_paths(parsed, resolve)
     # Per-pod repositories exist only if the file has a cronjobs section.
-    return (
-        config.with_shares(repositories(config)) if "cronjobs" in parsed.model_fields_set else config
-    ).with_wal_vault()
+    if "cronjobs" in parsed.model_fields_set:
+        config = config.with_shares(repositories(config))
+    return config.with_wal_vault()
 
 
 def read_config_text(path: Path) -> str:
@@ -110,7 +110,6 @@ def read_config_text(path: Path) -> str:
 
 
 def _resolve_paths(config: Config, resolve: Callable[[Path], Path]) -> Config:
-
     def walk(value: Any) -> Any:
         if isinstance(value, Path):
             return resolve(value)

@@ -1,11 +1,14 @@
-"""The root model of ``drkit.yaml``, with the rules that span several sections."""
+"""The root model of ``drkit.yaml``, the rules that span several sections, and the JSON schema."""
 
 from __future__ import annotations
 
+import ast
+import inspect
+from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, get_args
 
-from pydantic import Field, PrivateAttr, model_validator
+from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from drkit.common.config.job_sections import CronJobsConfig, MetricsConfig, ScheduleConfig
 from drkit.common.config.patch_section import PATCH_TAGS, Patches
@@ -35,7 +38,7 @@ from drkit.common.config.sections import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
@@ -47,14 +50,17 @@ class Config(Model):
 
     cluster: ClusterConfig = ClusterConfig()
     vaults: dict[VaultName, VaultConfig] = Field(min_length=1)
-    """``cluster`` and ``databases`` are the default vaults, and carry the backup schedules."""
+    """Borg repositories by name. ``cluster`` and ``databases`` are the defaults, and carry the backup schedules."""
     signing_key: Secret = Secret(file=Path("signing.key"))
     """The key that signs recovery points. The first backup creates the file."""
     trusted_keys: list[Annotated[str, Field(pattern=r"^ed25519:[A-Za-z0-9+/]{43}=$")]] = []
     """Further public keys whose signatures are accepted, such as those from before a rotation."""
     databases: list[Database] = []
+    """Databases outside the cluster, and options for CloudNativePG clusters, which are found automatically."""
     volumes: list[VolumeSelector] = []
+    """The PersistentVolumeClaims whose files are backed up."""
     command_sources: list[CommandSourceConfig] = []
+    """Dumps of other databases, such as MariaDB or SQLite, that are created in their pods."""
     server_files: ServerFilesConfig = ServerFilesConfig()
     sealing: Literal["now", "later", "together"] = "now"
     """For parallel CronJob pods: ``later`` only stores archives, and ``together`` seals those of all pods."""
@@ -65,7 +71,9 @@ class Config(Model):
     """A directory for unencrypted temporary dumps, so that tables are dumped and loaded in parallel."""
     postgresql: PostgresqlConfig = PostgresqlConfig()
     patches: Patches = []
+    """Changes to objects and charts that ``drkit harden`` maintains and a restore reapplies."""
     health: list[HealthUrl] = []
+    """URLs that must respond after a restore and during drills."""
     drills: DrillsConfig = DrillsConfig()
     schedule: ScheduleConfig = ScheduleConfig()
     cronjobs: CronJobsConfig = CronJobsConfig()
@@ -73,6 +81,7 @@ class Config(Model):
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
     clusters: dict[str, Target] = {}
+    """Restore targets by name, for ``drkit restore --to NAME``."""
     _shares: dict[str, str] = PrivateAttr(default_factory=dict)
 
     @property
@@ -198,9 +207,45 @@ class Config(Model):
 def config_schema() -> dict[str, Any]:
     """Return the JSON schema of ``drkit.yaml`` for editors, including the short forms that validators expand."""
     schema = Config.model_json_schema()
+    _add_descriptions(Config, schema, dict(schema["$defs"]))
     for key in _COLLECTIONS:
         schema["properties"][key]["type"] = [schema["properties"][key]["type"], "null"]
     for definition in schema["$defs"].values():
         if definition.get("required") == ["cron"]:
             definition["type"] = ["object", "string"]
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema, "title": "drkit.yaml"}
+
+
+def _add_descriptions(model: type[BaseModel], schema: dict[str, Any], pending: dict[str, Any]) -> None:
+    """Describe the keys in a model's schema, and in the ``pending`` definitions of the models below it."""
+    descriptions = field_descriptions(model)
+    for name, field in model.model_fields.items():
+        schema["properties"][field.alias or name]["description"] = descriptions[name]
+        for child in nested_models(field.annotation):
+            if definition := pending.pop(child.__name__, None):
+                _add_descriptions(child, definition, pending)
+
+
+def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
+    """Return the docstring of each field on one line. A section without one gets the summary of its model.
+
+    Pydantic's ``use_attribute_docstrings`` is not used, because it would slow down the start of every command.
+    """
+    descriptions = {}
+    for name, field in model.model_fields.items():
+        summaries = (str(child.__doc__).partition("\n")[0] for child in nested_models(field.annotation))
+        descriptions[name] = next(summaries, "")
+    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
+        for pair in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])):
+            match pair:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                    descriptions[name] = " ".join(text.split())
+    return descriptions
+
+
+def nested_models(annotation: Any) -> Iterator[type[BaseModel]]:
+    """Yield the models in a field's type, including those in unions, lists and mappings."""
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from nested_models(argument)

@@ -19,7 +19,9 @@ class PatchMetadata(BaseModel):
     __pydantic_extra__: dict[str, JsonValue]
 
     name: str = Field(pattern=_NAME)
+    """The object's name."""
     namespace: str | None = Field(default=None, pattern=_NAME)
+    """The object's namespace. Omit it for a cluster-scoped object."""
 
 
 class ObjectPatch(BaseModel):
@@ -33,7 +35,9 @@ class ObjectPatch(BaseModel):
     __pydantic_extra__: dict[str, JsonValue]
 
     api_version: str = Field(alias="apiVersion", min_length=1)
+    """The object's API group and version, such as ``apps/v1``."""
     kind: str = Field(min_length=1)
+    """The object's kind, such as ``Deployment``."""
     metadata: PatchMetadata
     create: bool = False
     """Whether to create a missing object, such as a PodDisruptionBudget. The patch must then be complete."""
@@ -62,8 +66,11 @@ class ChartPatch(BaseModel):
     chart: str = Field(pattern=_NAME)
     """The HelmChart's name."""
     namespace: str = Field(default="kube-system", pattern=_NAME)
+    """The HelmChart's namespace."""
     values: dict[str, JsonValue] = Field(min_length=1)
+    """Helm values that override those of the chart."""
     take_over: bool = False
+    """Whether to overwrite values that another manager owns. Otherwise conflicts are only reported."""
 
 
 def _patch_tag(value: Any) -> str:

@@ -46,7 +46,7 @@ def fetch(secret: Secret, name: str) -> str:
         ConfigurationError: the secret is missing or empty.
     """
     if secret.file is not None:
-        value: str | None = _from_file(secret, name)
+        value: str | None = _from_file(secret.file, name)
         origin = str(secret.file)
     elif secret.env is not None:
         value, origin = os.environ.get(secret.env), f"the environment variable {secret.env}"
@@ -66,17 +66,16 @@ def fetch(secret: Secret, name: str) -> str:
     return register_secret(value)
 
 
-def _from_file(secret: Secret, name: str) -> str:
-    assert secret.file is not None  # noqa: S101 - checked by the caller
+def _from_file(path: Path, name: str) -> str:
     try:
-        return secret.file.read_text(encoding="utf-8")
+        return path.read_text(encoding="utf-8")
     except FileNotFoundError as error:
         hint = "write the secret into that file, mode 0600"
         if name.endswith("passphrase"):
             hint = _RESTORE_COPY_HINT
-        raise ConfigurationError(f"{name}: {secret.file} does not exist", hint) from error
+        raise ConfigurationError(f"{name}: {path} does not exist", hint) from error
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"{name}: {secret.file} cannot be read: {error}") from None
+        raise ConfigurationError(f"{name}: {path} cannot be read: {error}") from None
 
 
 def _from_command(secret: Secret, name: str) -> str:

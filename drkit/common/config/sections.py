@@ -26,8 +26,11 @@ class Secret(Model):
     """A reference to a secret: a file, an environment variable, or a command that prints it."""
 
     file: Path | None = None
+    """A file that contains the secret. Trailing newlines are ignored."""
     env: str | None = None
+    """The name of an environment variable that contains the secret."""
     command: str | list[str] | None = None
+    """A command that prints the secret within 60 seconds. It runs without a shell."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:
@@ -40,10 +43,13 @@ class SshConfig(Model):
     """SSH settings for a host. Unset values use OpenSSH's defaults."""
 
     user: str | None = None
+    """The user to log in as. drkit needs root on the nodes."""
     key: Path | None = None
     """The private key. Default: ssh-agent, then the keys in ``~/.ssh``."""
     known_hosts: Path | None = None
+    """The file with the trusted host keys. Default: ``~/.ssh/known_hosts``."""
     port: int | None = Field(default=None, ge=1, le=65535)
+    """The SSH port. Default: 22."""
     jump: str | None = None
     """Jump hosts as ``USER@HOST:PORT``, separated by commas."""
 
@@ -52,17 +58,22 @@ class VaultSsh(Model):
     """SSH settings for a vault. User, host and port are part of its URL."""
 
     key: Path | None = None
+    """The private key, ideally restricted to ``borg serve --append-only``. Default: OpenSSH's keys."""
     prune_key: Path | None = None
     """A key with full access, used only by ``drkit prune`` when ``key`` is append-only."""
     known_hosts: Path | None = None
+    """The file with the vault's host key. Default: ``~/.ssh/known_hosts``."""
     jump: str | None = None
+    """Jump hosts as ``USER@HOST:PORT``, separated by commas."""
 
 
 class Server(Model):
     """A host that runs or will run k3s."""
 
     name: str
+    """The node's name in Kubernetes."""
     address: str | None = None
+    """The host name or IP address for SSH."""
 
 
 VaultName = Annotated[str, Field(pattern=r"^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
@@ -78,7 +89,9 @@ class ClusterConfig(Model):
     kubeconfig: Literal["ssh", "in-cluster"] | Path | None = None
     """A file, ``ssh`` for a server's admin account over SSH, or ``in-cluster`` for the pod's service account."""
     ssh: SshConfig = SshConfig()
+    """The SSH login for all nodes."""
     servers: list[Server] = []
+    """The control-plane nodes. Other nodes are discovered through the API."""
     token: Secret | None = None
     """API token of the servers' Hetzner Cloud project. Read-only is enough."""
     vaults: VaultNames = [CLUSTER]
@@ -89,10 +102,15 @@ class RetentionPolicy(Model):
     """The number of recovery points to keep per period, as in ``borg prune``. Periods are in UTC."""
 
     hourly: int = Field(default=0, ge=0)
+    """The number of hours whose newest recovery point is kept."""
     daily: int = Field(default=7, ge=0)
+    """The number of days whose newest recovery point is kept."""
     weekly: int = Field(default=4, ge=0)
+    """The number of weeks whose newest recovery point is kept."""
     monthly: int = Field(default=0, ge=0)
+    """The number of months whose newest recovery point is kept."""
     yearly: int = Field(default=0, ge=0)
+    """The number of years whose newest recovery point is kept."""
 
     @model_validator(mode="after")
     def _require_rule(self) -> Self:
@@ -116,6 +134,7 @@ class VaultConfig(Model):
     url: str
     """A directory, or ``ssh://USER@HOST:PORT/./PATH``."""
     passphrase: Secret
+    """Decrypts the repository. Keep a copy elsewhere: no backup can be opened without it."""
     key_file: Path | None = None
     """Borg's key, for a repository created with ``--encryption keyfile…``."""
     ssh: VaultSsh = VaultSsh()
@@ -169,21 +188,26 @@ class CnpgDatabase(Model):
     cnpg: str = Field(pattern=r"^[^/]+/[^/]+$")
     """The Cluster, as ``NAMESPACE/NAME``."""
     databases: list[str] | None = None
+    """The names of the databases to back up. Default: all."""
     read_from: Literal["primary", "replica"] = "primary"
+    """The instance that dumps are read from."""
     continuous: bool = False
     """Also archive the WAL, for recovery to any second."""
     vaults: VaultNames = [DATABASES]
+    """The vaults that each store a copy of the dumps."""
 
 
 class DsnDatabase(Model):
-    """A PostgreSQL database reached by connection string. ``name`` identifies it in recovery points."""
+    """A PostgreSQL database reached by connection string."""
 
     name: str = Field(min_length=1, max_length=200)
+    """Identifies the database in recovery points, as ``database/NAME``."""
     dsn: Secret
     """The connection string, such as ``postgresql://USER:PASSWORD@HOST/DATABASE``."""
     continuous: bool = False
     """Also archive the WAL of the whole server, for recovery to any second. Needs the REPLICATION attribute."""
     vaults: VaultNames = [DATABASES]
+    """The vaults that each store a copy of the dump. Not used in a restore target."""
 
 
 def source_names(database: Database) -> tuple[str, ...]:
@@ -215,9 +239,13 @@ class VolumeSelector(Model):
     """The claims to back up: one ``namespace/name``, or those in a namespace that match the labels."""
 
     claim: str | None = Field(default=None, pattern=r"^[^/]+/[^/]+$")
+    """One PersistentVolumeClaim, as ``NAMESPACE/NAME``."""
     namespace: str | None = Field(default=None, min_length=1)
+    """Selects the claims of this namespace, instead of ``claim``."""
     labels: dict[str, str] = {}
+    """Limits ``namespace`` to the claims that have all these labels."""
     vaults: VaultNames = [CLUSTER]
+    """The vaults that each store a copy of the files."""
 
     @model_validator(mode="after")
     def _require_claim_or_namespace(self) -> Self:
@@ -230,21 +258,27 @@ class CustomCommands(Model):
     """A command that writes a dump to stdout, and one that restores it from stdin."""
 
     backup: list[str] = Field(min_length=1)
+    """The program and arguments that write the dump to stdout."""
     restore: list[str] = Field(min_length=1)
+    """The program and arguments that load the dump from stdin."""
 
 
 class CommandSourceConfig(Model):
-    """A dump that is made in a pod of a Deployment, StatefulSet or DaemonSet (``NAMESPACE/NAME``)."""
+    """A dump that is created by a command in a workload's pod."""
 
     workload: str = Field(pattern=r"^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$")
+    """The Deployment, StatefulSet or DaemonSet, as ``NAMESPACE/NAME``."""
     name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$")
     """Distinguishes several dumps of one workload."""
     container: str | None = None
+    """The container that runs the commands, if the pod has several."""
     preset: Literal["mariadb", "mysql", "mongodb", "redis", "valkey", "sqlite"] | None = None
+    """Built-in dump and restore commands, instead of ``commands``."""
     path: str | None = Field(default=None, pattern=r"^/[^\x00]+$")
     """The SQLite file in the container."""
     commands: CustomCommands | None = None
     vaults: VaultNames = [CLUSTER]
+    """The vaults that each store a copy of the dump."""
 
     @model_validator(mode="after")
     def _require_preset_or_commands(self) -> Self:
@@ -304,9 +338,10 @@ class DrillsConfig(Model):
 
 
 class EscrowConfig(Model):
-    """The age or SSH public keys that can decrypt the escrow bundle (``age(1)``, "-r")."""
+    """The encrypted copy of all keys that ``drkit keys export`` writes."""
 
     recipients: list[Annotated[str, Field(pattern=r"^(age1[0-9a-z]+|ssh-(ed25519|rsa) [A-Za-z0-9+/=]+( .*)?)$")]] = []
+    """The age or SSH public keys whose owners can decrypt the bundle, as in ``age -r``."""
 
 
 class NotifyConfig(Model):
@@ -315,6 +350,7 @@ class NotifyConfig(Model):
     urls: list[Secret] = []
     """Apprise URLs, such as ``mailto://…``, ``ntfy://…`` or ``slack://…``."""
     on: list[Literal["failure", "recovery", "missed"]] = ["failure", "recovery", "missed"]
+    """The events to report: a failure, the recovery from a failure, and a missed run."""
     remind: Seconds = 86400.0
     """The interval between reminders of an ongoing failure."""
     ping: dict[Annotated[str, Field(pattern=r"^[a-z][a-z0-9/-]*$")], Secret] = {}
@@ -322,22 +358,26 @@ class NotifyConfig(Model):
 
 
 class ServerFilesConfig(Model):
-    """Absolute paths to back up from the servers in addition to k3s's files. Directories are recursive."""
+    """The files that are backed up from the servers."""
 
     extra: list[Annotated[str, Field(pattern=r"^/[^\x00]+$")]] = []
+    """Absolute paths to back up in addition to k3s's files. Directories are recursive."""
 
 
 class HealthUrl(Model):
     """A URL that must respond after a restore and during drills."""
 
     url: str
+    """An HTTP or HTTPS URL, ideally one that also tests the database."""
 
 
 class AlternativeConfig(Model):
     """A fallback for a sold-out server type. An unset field keeps its original value."""
 
     server_type: str | None = None
+    """The Hetzner server type to order instead."""
     location: str | None = None
+    """The Hetzner location to order in instead."""
 
     @model_validator(mode="after")
     def _require_any_field(self) -> Self:
@@ -347,10 +387,12 @@ class AlternativeConfig(Model):
 
 
 class DnsName(Model):
-    """A DNS name of the cluster. ``command`` updates it, and is called with NAME TYPE VALUE… appended."""
+    """A DNS name of the cluster that a command updates."""
 
     name: str = Field(min_length=1)
+    """The fully qualified name, such as ``www.example.org``."""
     command: list[str] = Field(min_length=1)
+    """The program and arguments that update the records. drkit appends NAME TYPE VALUE…."""
 
 
 DownloadUrl = Annotated[str, Field(pattern=r"^https?://[^\s@]+$")]
@@ -384,13 +426,17 @@ class Target(Model):
     token: Secret | None = None
     """A Read & Write token of the Hetzner project."""
     location: str | None = None
-    """Default: that of the old servers, as for ``server_type`` and ``image``."""
+    """The Hetzner location of the new servers, such as ``fsn1``. Default: that of the old servers."""
     server_type: str | None = None
+    """The Hetzner type of the new servers. Default: that of the old servers."""
     image: str | None = None
+    """The operating system image of the new servers. Default: that of the old servers."""
     alternatives: list[AlternativeConfig] = []
     """Tried in order if the server type is sold out. All must have the same CPU architecture."""
     servers: list[str | Server] = []
+    """The control-plane nodes: names of servers to create, or existing hosts with their addresses."""
     agents: list[str | Server] = []
+    """The worker nodes, in the same form as ``servers``."""
     load_balancer: str | None = None
     """The name of the load balancer that gets the new servers as targets."""
     network: str | None = None
@@ -398,10 +444,12 @@ class Target(Model):
     dns: list[str | DnsName] = []
     """Updated last. A name without a command is updated in the provider's zones, or else listed as a manual step."""
     ssh: SshConfig = SshConfig()
+    """The SSH login for the target's nodes. Default: ``cluster.ssh``, without its user and port for new servers."""
     k3s: K3sInstallation = K3sInstallation()
     datastore_endpoint: Secret | None = None
     """In mode etcd, replaces the backed-up ``datastore-endpoint`` of an external PostgreSQL or etcd."""
     databases: list[DsnDatabase] = []
+    """New or empty databases to restore into, matched to the backups by name."""
 
     @property
     def databases_only(self) -> bool:
@@ -426,6 +474,7 @@ class PostgresqlConfig(Model):
     """Additional places to find PostgreSQL's programs."""
 
     bin_dirs: list[Path] = []
+    """Further directories to search for programs such as ``pg_dump``."""
     scratch_image: str = Field(default="postgres:{major}", pattern=r"^[A-Za-z0-9]\S*$")
     """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
 

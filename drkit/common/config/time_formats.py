@@ -44,7 +44,7 @@ class DailyWindow:
 
     def contains(self, moment: datetime) -> bool:
         """Return whether a timezone-aware time falls within the window."""
-        local = moment.astimezone(_zone(self.zone))
+        local = moment.astimezone(load_time_zone(self.zone))
         minute = local.hour * 60 + local.minute
         if self.begin < self.end:
             return self.begin <= minute < self.end
@@ -68,12 +68,7 @@ def parse_daily_window(value: Any) -> DailyWindow:
     begin, end = int(match[1]) * 60 + int(match[2]), int(match[3]) * 60 + int(match[4])
     if end > _MINUTES_PER_DAY or begin == end:
         raise ValueError("expected hours of a day that begin and end at different times, up to 24:00")
-    zone = match[5] or "UTC"
-    try:
-        _zone(zone)
-    except (KeyError, ValueError, OSError) as error:
-        raise ValueError(f"expected a time zone such as Europe/Berlin; {zone} is not known on this machine") from error
-    return DailyWindow(begin, end, zone)
+    return DailyWindow(begin, end, _validate_zone(match[5] or "UTC"))
 
 
 def try_parse_duration(value: Any) -> float | None:
@@ -98,11 +93,6 @@ def parse_duration(value: Any) -> float:
     if total is None or not 0 <= total <= _MAX_SECONDS:
         raise ValueError("expected a duration of up to a year, in seconds or such as 90m, 26h, 7d")
     return total
-
-
-def _zone(name: str) -> tzinfo:
-    # UTC works even without a time zone database.
-    return UTC if name == "UTC" else ZoneInfo(name)
 
 
 def _format_time_of_day(minutes: int) -> str:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import replace
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlencode
 
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 
 ANNOTATION: Final = "drkit.dev/drill"
 """Holds the name of the injection that cordoned the node."""
-_CONFLICT = 409
 _UNCORDON = """
 k() {{ k3s kubectl --request-timeout=10s "$@"; }}
 annotation='jsonpath={{.metadata.annotations.drkit\\.dev/drill}}'
@@ -42,7 +42,6 @@ owner=$(k get node {node} --ignore-not-found --output="$annotation") || return 1
 if [ "$owner" = {name} ]; then k patch node {node} --type=merge --patch='{patch}' >/dev/null || return 1; fi
 """
 UNCORDON_PATCH: Final[Object] = {"metadata": {"annotations": {ANNOTATION: None}}, "spec": {"unschedulable": None}}
-_TOO_MANY_REQUESTS: Final = 429
 _DRAIN_SECONDS = 120.0
 """How long to retry evictions that a disruption budget blocks."""
 _RETRY_SECONDS = 1.0
@@ -91,9 +90,8 @@ class Cordon:
         return f"{self.target} is {'cordoned' if self._cordon() else 'already cordoned'}"
 
     def confirm(self) -> str:
-        return (
-            f"{self.target} is unschedulable" if (self.read_node() or {}).get("spec", {}).get("unschedulable") else ""
-        )
+        cordoned = fields.mapping(self.read_node(), "spec").get("unschedulable")
+        return f"{self.target} is unschedulable" if cordoned else ""
 
     def revert(self) -> str:
         node = self.read_node()
@@ -121,14 +119,14 @@ class Cordon:
             try:
                 self.api.patch(self._path, patch)
             except KubeRefused as error:
-                if error.status != _CONFLICT:
+                if error.status != HTTPStatus.CONFLICT:
                     raise
             else:
                 return True
 
 
 def _cordon_owner(node: Object) -> str:
-    return str((node["metadata"].get("annotations") or {}).get(ANNOTATION, ""))
+    return fields.text(node, "metadata", "annotations", ANNOTATION)
 
 
 class Drain(Cordon):
@@ -143,17 +141,12 @@ class Drain(Cordon):
         assessment = super().prepare()
         if assessment.obstacle:
             return assessment
-        unmanaged = [
-            f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
-            for pod in self._evictable_pods()
-            if not pod["metadata"].get("ownerReferences")
-        ]
-        reason = (
-            f"{join_truncated(unmanaged, _MAX_LISTED)} has no controller and would not be recreated"
-            if unmanaged
-            else ""
-        )
-        return replace(assessment, obstacle=reason)
+        pods = self._evictable_pods()
+        unmanaged = [fields.qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
+        if not unmanaged:
+            return assessment
+        names = join_truncated(unmanaged, _MAX_LISTED)
+        return replace(assessment, obstacle=f"{names} has no controller and would not be recreated")
 
     def inject(self) -> str:
         """Cordon the node, then evict pods until none is left or the time is up."""
@@ -191,7 +184,7 @@ class Drain(Cordon):
             try:
                 self.api.evict(PODS.object_path(namespace, name), uid=_uid(pod))
             except KubeRefused as error:
-                if error.status != _TOO_MANY_REQUESTS:
+                if error.status != HTTPStatus.TOO_MANY_REQUESTS:
                     raise
                 blocked.append(f"{namespace}/{name}")
             else:
@@ -240,14 +233,14 @@ class DeletePod:
             return FaultAssessment(f"there is no pod {self._target}")
         self._uid = _uid(pod)
         node = str(pod.get("spec", {}).get("nodeName") or "")
-        hits = (node,) if node else ()
+        affected_nodes = (node,) if node else ()
         if not pod["metadata"].get("ownerReferences"):
-            return FaultAssessment(f"{self._target} has no controller and would not be recreated", hits)
-        return FaultAssessment(affected_nodes=hits)
+            return FaultAssessment(f"{self._target} has no controller and would not be recreated", affected_nodes)
+        return FaultAssessment(affected_nodes=affected_nodes)
 
     def arm(self, seconds: float) -> str:  # noqa: ARG002 - nothing to revert
-        if not self._uid and (refused := self.prepare().obstacle):
-            raise PreflightFailed(refused)
+        if not self._uid and (obstacle := self.prepare().obstacle):
+            raise PreflightFailed(obstacle)
         return "nothing to revert: the pod's controller replaces it"
 
     def inject(self) -> str:

@@ -59,11 +59,11 @@ done
 restore_k3s() {{
 {RESTORE_BINARY_SCRIPT}
 }}
-for stays in {revert_timer.PERSISTENT_DIR}/*; do
-    [ -f "$stays" ] || continue
-    old=$(cat "$stays")
+for marker in {revert_timer.PERSISTENT_DIR}/*; do
+    [ -f "$marker" ] || continue
+    old=$(cat "$marker")
     case ${{old##*/}} in
-        {revert_timer.NAME_PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$stays" && echo "$old was removed" ;;
+        {revert_timer.NAME_PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$marker" && echo "$old was removed" ;;
         *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX})
             restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
     esac

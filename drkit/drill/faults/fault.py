@@ -155,6 +155,11 @@ class NodeFault(ABC):
         self.context = context
         self.node = context.node(injection.target)
         self.timer = RevertTimer(self.node, context.name(number))
+        self.marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
+
+    def query(self, script: str, *arguments: str) -> str:
+        """Run a read-only shell script on the target node and return its output."""
+        return revert_timer.script_output(self.node, script, *arguments)
 
     def prepare(self) -> FaultAssessment:
         problem = revert_timer.unmet_requirements(self.node, self.required_programs)
@@ -184,10 +189,8 @@ class NodeFault(ABC):
         if message != NOTHING_TO_REVERT or not self.survives_reboot:
             return message
         script = f'[ -e "$1" ] || exit 0\nundo() {{\n{self.revert_script()}\n}}\nundo && echo "$2"'
-        marker = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
-        return (
-            revert_timer.script_output(self.node, script, marker, f"{self.reverted_message}, after a reboot") or message
-        )
+        reverted_message = f"{self.reverted_message}, after a reboot"
+        return revert_timer.script_output(self.node, script, self.marker_path, reverted_message) or message
 
 
 class ProviderFault(ABC):
@@ -242,7 +245,7 @@ class ProviderFault(ABC):
         if not self.context.allow_unwatched:
             raise PreflightFailed(
                 f"{self.kind} of {self.target}: no watchdog would revert it if drkit were killed",
-                "set drills.watchdog in drkit.yaml, or pass --force",
+                "set drills.watchdog in drkit.yaml, or pass --force no-watchdog",
             )
         watchdog.write_note(note)
         return "nowhere: only this or the next drkit run can revert it"

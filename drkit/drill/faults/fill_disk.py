@@ -1,6 +1,10 @@
-"""``fill-disk``: fill a node's file system with one large file.
+"""Faults that exhaust a node's resources.
 
-The file survives a reboot, so its path is recorded in ``PERSISTENT_DIR`` for later cleanup.
+- ``fill-disk``: fill a file system with one large file. The file survives a reboot, so its path is recorded in
+  ``PERSISTENT_DIR`` for later cleanup.
+- ``press-memory``: allocate most of the memory in a transient systemd unit. The OOM killer picks this unit first,
+  because the drill tests memory pressure, not the loss of the node. If that happens, there is nothing to revert and the
+  drill is invalid. A reboot clears the fault.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ free=$(df -B1 --output=avail "$path" | tail -n 1)
 case $kind in
     tmpfs)
         # tmpfs uses memory.
-        available=$(awk '$1 == "MemAvailable:" {print $2 * 1024}' /proc/meminfo)
+        available=$(awk '$1 == "MemAvailable:" {printf "%.0f", $2 * 1024}' /proc/meminfo)
         [ $((free - leave)) -lt $((available / 2)) ] || echo "$path is in memory, and would take more than half of it"
         ;;
     *)
@@ -74,25 +78,22 @@ class FillDisk(NodeFault):
         self._path = str(self.options["path"])
         self._leave_bytes = int(self.options.get("leave_bytes", 0))
         self._file = f"{self._path.rstrip('/')}/{self.timer.unit}{SUFFIX}"
-        self._marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
 
     def find_obstacle(self) -> str:
-        return "; ".join(
-            revert_timer.script_output(self.node, _CHECK_SCRIPT, self._path, str(self._leave_bytes)).splitlines()
-        )
+        return "; ".join(self.query(_CHECK_SCRIPT, self._path, str(self._leave_bytes)).splitlines())
 
     def revert_script(self) -> str:
-        file, marker, directory = map(shlex.quote, (self._file, self._marker_path, revert_timer.PERSISTENT_DIR))
+        file, marker, directory = map(shlex.quote, (self._file, self.marker_path, revert_timer.PERSISTENT_DIR))
         return _REVERT_SCRIPT.format(file=file, marker=marker, directory=directory)
 
     def inject(self) -> str:
         size = self.timer.run_guarded(
-            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._file, self._marker_path, deadline=_FILL_SECONDS
+            _FILL_SCRIPT, self._path, str(self._leave_bytes), self._file, self.marker_path, deadline=_FILL_SECONDS
         )
         return f"{self._file} has {size} bytes"
 
     def confirm(self) -> str:
-        free_bytes = revert_timer.script_output(self.node, _CONFIRM_SCRIPT, self._path, self._file)
+        free_bytes = self.query(_CONFIRM_SCRIPT, self._path, self._file)
         if not free_bytes or int(free_bytes) > self._leave_bytes + _SLACK_BYTES:
             return ""
         return f"{free_bytes} bytes are left on the disk of {self._path}"

@@ -1,15 +1,19 @@
-"""Faults that cut a node off with nftables. A reboot clears them.
+"""Faults that partition the network with a dedicated nftables table. A reboot clears them.
 
 - ``isolate``: the node and its pods lose the other nodes, but stay reachable from outside the cluster.
 - ``isolate-from-api``: they lose all API servers, and the API cannot reach the kubelet.
 - ``block-client``: the node loses the API server that it uses, to show whether its local proxy fails over.
+
+Incoming packets are filtered before connection tracking (priority ``raw``), so established connections break too.
+Outgoing packets are filtered after DNAT, so Service traffic matches by the destination pod. The SSH port stays open to
+all sources, because drkit may connect through any route. For the hook order, see "Netfilter hooks" at netfilter.org.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import nftables, revert_timer
+from drkit.drill.faults import nftables
 from drkit.drill.faults.nftables import split_host_port
 
 if TYPE_CHECKING:
@@ -48,7 +52,7 @@ class IsolateFromApi(nftables.PacketDropFault):
     required_programs: ClassVar[tuple[str, ...]] = ("nft", "ip")
 
     def find_obstacle(self) -> str:
-        local_addresses = set(revert_timer.script_output(self.node, _LOCAL_ADDRESSES_SCRIPT).split())
+        local_addresses = set(self.query(_LOCAL_ADDRESSES_SCRIPT).split())
         try:
             served_here = local_addresses & {host for host, _ in self._servers()}
         except ValueError as error:
@@ -78,17 +82,15 @@ class BlockClient(nftables.PacketDropFault):
 
     def inject(self) -> str:
         """Block the server that the node uses now, which may have changed since planning."""
-        self._remote_addresses = revert_timer.script_output(self.node, _CONNECTIONS)
+        self._remote_addresses = self.query(_CONNECTIONS)
         return f"{super().inject()} and cannot reach {', '.join(host for host, _ in self._blocked_endpoints())}"
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
         return _connection_rules(self._blocked_endpoints())
 
     def _blocked_endpoints(self) -> Sequence[HostPort]:
-        return most_used_server(
-            [[split_host_port(endpoint) for endpoint in endpoints] for endpoints in self.options["each_server"]],
-            self._remote_addresses,
-        )
+        servers = [[split_host_port(endpoint) for endpoint in endpoints] for endpoints in self.options["each_server"]]
+        return most_used_server(servers, self._remote_addresses)
 
 
 def most_used_server(servers: Sequence[Sequence[HostPort]], remote_addresses: str) -> Sequence[HostPort]:

@@ -1,4 +1,8 @@
-"""Packet drops through a dedicated nftables table.
+"""Faults that partition the network with a dedicated nftables table. A reboot clears them.
+
+- ``isolate``: the node and its pods lose the other nodes, but stay reachable from outside the cluster.
+- ``isolate-from-api``: they lose all API servers, and the API cannot reach the kubelet.
+- ``block-client``: the node loses the API server that it uses, to show whether its local proxy fails over.
 
 Incoming packets are filtered before connection tracking (priority ``raw``), so established connections break too.
 Outgoing packets are filtered after DNAT, so Service traffic matches by the destination pod. The SSH port stays open to
@@ -66,7 +70,7 @@ def render_ruleset(
     """
     lines = [f"table inet {table}", f"delete table inet {table}", f"table inet {table} {{"]
     accept_ssh = [] if ssh_port is None else [f"tcp dport {ssh_port} accept", f"tcp sport {ssh_port} accept"]
-    for chain, hook, rules in (("incoming", "prerouting", incoming), ("leaving", "postrouting", outgoing)):
+    for chain, hook, rules in (("incoming", "prerouting", incoming), ("outgoing", "postrouting", outgoing)):
         if rules:
             lines.append(f"  chain {chain} {{")
             lines.append(f"    type filter hook {hook} priority {'raw' if hook == 'prerouting' else 'filter'};")
@@ -99,7 +103,6 @@ class NftTable:
         return _REMOVE.format(table=self.name)
 
     def apply(self, text: str) -> None:
-        """Load a ruleset."""
         self._timer.run_guarded(_APPLY, stdin=text.encode())
 
     def packet_count(self) -> int:
@@ -130,10 +133,10 @@ class PacketDropFault(NodeFault):
         try:
             if not any(self.rules()):
                 return "there are no addresses to block"
-            text = self._ruleset()
+            ruleset = self._ruleset()
         except ValueError as error:
             return str(error)
-        return self.table.find_obstacle(text)
+        return self.table.find_obstacle(ruleset)
 
     def revert_script(self) -> str:
         return self.table.revert_script()
@@ -147,9 +150,7 @@ class PacketDropFault(NodeFault):
         return f"{self.target} has dropped {packets} packets" if packets else ""
 
     def _ruleset(self) -> str:
-        return render_ruleset(
-            self.table.name, *self.rules(), ssh_port=int(revert_timer.script_output(self.node, _SSH_PORT_SCRIPT))
-        )
+        return render_ruleset(self.table.name, *self.rules(), ssh_port=int(self.query(_SSH_PORT_SCRIPT)))
 
 
 def split_host_port(endpoint: str) -> tuple[str, int]:

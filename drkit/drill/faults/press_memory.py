@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from drkit.drill.faults.fault import FaultContext
     from drkit.drill.resolved_scenario import Injection
 
-
+_MEMORY_SLACK_BYTES = 64 * 2**20
+"""Tolerance for memory that other processes free in the meantime."""
 # Available memory is limited by both the host and, in a container, the cgroup.
 _AVAILABLE_FUNCTION = """
 left() {
@@ -73,11 +74,7 @@ class PressMemory(NodeFault):
         self._max_runtime = 0.0
 
     def find_obstacle(self) -> str:
-        return "; ".join(
-            revert_timer.script_output(
-                self.node, _AVAILABLE_FUNCTION + _CHECK_SCRIPT, str(self._leave_bytes)
-            ).splitlines()
-        )
+        return "; ".join(self.query(_AVAILABLE_FUNCTION + _CHECK_SCRIPT, str(self._leave_bytes)).splitlines())
 
     def arm(self, seconds: float) -> str:
         """Arm the revert, and use the same time as the runtime limit of the unit."""
@@ -94,8 +91,8 @@ class PressMemory(NodeFault):
         return f"{self._unit} allocates {size} bytes"
 
     def confirm(self) -> str:
-        available = revert_timer.script_output(self.node, _AVAILABLE_FUNCTION + _CONFIRM_SCRIPT, self._unit)
-        if not available or int(available) > self._leave_bytes + _SLACK_BYTES:
+        available = self.query(_AVAILABLE_FUNCTION + _CONFIRM_SCRIPT, self._unit)
+        if not available or int(available) > self._leave_bytes + _MEMORY_SLACK_BYTES:
             return ""
         return f"{int(available) // 2**20} MiB of memory are left"
 
@@ -103,7 +100,3 @@ class PressMemory(NodeFault):
         was_active = revert_timer.run_script(self.node, _IS_ACTIVE, self._unit).status == 0
         message = super().revert()
         return message if was_active else NOTHING_TO_REVERT
-
-
-_SLACK_BYTES = 64 * 2**20
-"""Tolerance for memory that other processes free in the meantime."""

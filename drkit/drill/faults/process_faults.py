@@ -1,8 +1,10 @@
-"""Faults that interrupt a program on a node. A reboot clears them.
+"""Faults that kill, restart or upgrade a program on a node.
 
 - ``kill-process``: send a signal to etcd, k3s, containerd or a pod's PostgreSQL. The process is identified by its
   systemd unit or pod cgroup, never by name alone. Its supervisor restarts it.
 - ``restart-service``: restart a systemd service.
+- ``upgrade-k3s``: replace the k3s binary and restart it, as the k3s installer does. The old binary stays next to the
+  new one for the revert. A reboot removes the revert timer, so its path is also recorded in ``PERSISTENT_DIR``.
 """
 
 from __future__ import annotations
@@ -11,7 +13,6 @@ import shlex
 from typing import TYPE_CHECKING, ClassVar
 
 from drkit.common.errors import FaultFailed
-from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ done
 """
 )
 _CONFIRM_SCRIPT = """
-if [ "$(start_time "$1")" != "$2" ]; then echo gone; else sed 's/.*) //' "/proc/$1/stat" | cut -c1; fi
+if [ "$(start_time "$1")" != "$2" ]; then echo exited; else sed 's/.*) //' "/proc/$1/stat" | cut -c1; fi
 """
 K3S = "k3s"
 _RESOLVE = """
@@ -139,14 +140,14 @@ class KillProcess(NodeFault):
     def confirm(self) -> str:
         if self._victim is None:
             return ""
-        state = revert_timer.script_output(self.node, _SHELL_FUNCTIONS + _CONFIRM_SCRIPT, *self._victim)
+        state = self.query(_SHELL_FUNCTIONS + _CONFIRM_SCRIPT, *self._victim)
         if self._signal == _STOP:
             return f"{self._process} (process {self._victim[0]}) is stopped" if state in {"T", "t"} else ""
-        return f"{self._process} (process {self._victim[0]}) has exited" if state in {"gone", "Z"} else ""
+        return f"{self._process} (process {self._victim[0]}) has exited" if state in {"exited", "Z"} else ""
 
     def _find_processes(self) -> list[tuple[str, str]]:
         """Return the PID and start time of every matching process."""
-        lines = revert_timer.script_output(self.node, _SHELL_FUNCTIONS + _FIND_SCRIPT, self._process).splitlines()
+        lines = self.query(_SHELL_FUNCTIONS + _FIND_SCRIPT, self._process).splitlines()
         return [(pid, start_time) for pid, start_time in (line.split() for line in lines)]
 
 
@@ -166,11 +167,7 @@ class RestartService(NodeFault):
 
     def find_obstacle(self) -> str:
         unit = self._resolve_unit()
-        return (
-            ""
-            if revert_timer.script_output(self.node, _IS_ACTIVE, unit) == "yes"
-            else f"its service {unit} is not running"
-        )
+        return "" if self.query(_IS_ACTIVE, unit) == "yes" else f"its service {unit} is not running"
 
     def revert_script(self) -> str:
         return _START_UNIT_SCRIPT.format(unit=shlex.quote(self._resolve_unit()))
@@ -178,7 +175,7 @@ class RestartService(NodeFault):
     def inject(self) -> str:
         unit = self._resolve_unit()
         if self._previous_invocation is None:
-            self._previous_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, unit)
+            self._previous_invocation = self.query(_INVOCATION_ID, unit)
         # Do not wait: the drill measures what happens during the restart.
         self.timer.run_guarded('systemctl restart --no-block "$1"', unit)
         return f"systemd is restarting {unit}"
@@ -186,10 +183,10 @@ class RestartService(NodeFault):
     def confirm(self) -> str:
         if self._previous_invocation is None:
             return ""
-        invocation = revert_timer.script_output(self.node, _INVOCATION_ID, self._resolve_unit())
+        invocation = self.query(_INVOCATION_ID, self._resolve_unit())
         return "" if invocation == self._previous_invocation else f"{self._resolve_unit()} was restarted"
 
     def _resolve_unit(self) -> str:
         # Cached, because neither unit is active during the restart.
-        self._unit = self._unit or revert_timer.script_output(self.node, _RESOLVE, self._requested_unit)
+        self._unit = self._unit or self.query(_RESOLVE, self._requested_unit)
         return self._unit

@@ -31,7 +31,7 @@ RUNTIME_DIR: Final = "/run/drkit-drill"
 PERSISTENT_DIR: Final = "/var/lib/drkit-drill"
 """Contains one marker per file that survives a reboot. The marker holds the file's path."""
 NAME_PREFIX: Final = "drkit-drill-"
-EFFECT_UNIT_SUFFIX: Final = "-holds"
+EFFECT_UNIT_SUFFIX: Final = "-effect"
 """Marks units whose process is the fault itself."""
 STOP_UNIT_SCRIPT: Final = """
 systemctl kill --signal=KILL {unit} 2>/dev/null

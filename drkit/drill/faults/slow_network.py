@@ -97,7 +97,7 @@ class SlowNetwork(NodeFault):
     def _shaper(self) -> Netem | NftPacketLoss:
         """The best method that the kernel supports. Raises ``ValueError`` if none can apply the options."""
         impairment = NetworkImpairment.from_options(self.options)
-        if revert_timer.script_output(self.node, _HAS_NETEM) == "yes":
+        if self.query(_HAS_NETEM) == "yes":
             return Netem(self.timer, impairment)
         if impairment.delay:
             raise ValueError(
@@ -210,13 +210,14 @@ class Netem:
     def _arguments(self) -> list[str]:
         """Return the arguments for tc-netem(8)."""
         impairment = self._impairment
-        delay = [
-            "delay",
-            f"{impairment.delay * 1000:g}ms",
-            *([f"{impairment.jitter * 1000:g}ms"] if impairment.jitter else []),
-        ]
-        loss = ["loss", f"{impairment.loss_percent:g}%"] if impairment.loss_percent else []
-        return [*(delay if impairment.delay else []), *loss]
+        arguments = []
+        if impairment.delay:
+            arguments += ["delay", f"{impairment.delay * 1000:g}ms"]
+            if impairment.jitter:
+                arguments.append(f"{impairment.jitter * 1000:g}ms")
+        if impairment.loss_percent:
+            arguments += ["loss", f"{impairment.loss_percent:g}%"]
+        return arguments
 
 
 def _count_netem_packets(statistics: str) -> int:

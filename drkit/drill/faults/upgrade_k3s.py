@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, ClassVar
 from drkit.cluster.kube import fields
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
-from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
@@ -41,9 +40,9 @@ _ACTIVE = 'systemctl is-active "$1"; exit 0'
 _START_SECONDS = 60.0
 """How long to wait for k3s to report readiness. A crash-looping k3s never does."""
 _REPLACE = """
-program=$1 new=$2 old=$3 stays=$4 unit=$5
+program=$1 new=$2 old=$3 marker=$4 unit=$5
 umask 077
-mkdir -p "${stays%/*}" && printf '%s\\n' "$old" >"$stays" || exit 1
+mkdir -p "${marker%/*}" && printf '%s\\n' "$old" >"$marker" || exit 1
 [ -e "$old" ] || cp --preserve "$program" "$old" || exit 1
 if [ -e "$new" ]; then mv -f "$new" "$program" || exit 1; fi
 systemctl restart --no-block "$unit"
@@ -58,7 +57,7 @@ if [ -e "$old" ]; then
     done
 fi
 rm -f "${old%.old}.new"
-rm -f "$stays"
+rm -f "$marker"
 """
 """The body of a shell function that restores the binary ``$old`` and deletes its marker file."""
 
@@ -72,7 +71,6 @@ class UpgradeK3s(NodeFault):
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         super().__init__(injection, context, number)
-        self._marker_path = f"{revert_timer.PERSISTENT_DIR}/{self.timer.name}"
         self._duration = injection.lasts
         self._program = self._unit = ""
         self._previous_invocation: str | None = None
@@ -85,9 +83,9 @@ class UpgradeK3s(NodeFault):
             return f"there is no file {binary}"
         if not self._k3s_unit():
             return "k3s is not running"
-        if revert_timer.script_output(self.node, _CHECKSUM, self._binary_path()) == _sha256(binary):
+        if self.query(_CHECKSUM, self._binary_path()) == _sha256(binary):
             return f"it already runs the k3s in {binary}"
-        if int(revert_timer.script_output(self.node, _FREE_SPACE, self._binary_path())) < 2 * binary.stat().st_size:
+        if int(self.query(_FREE_SPACE, self._binary_path())) < 2 * binary.stat().st_size:
             return "not enough disk space for a second k3s binary"
         return ""
 
@@ -100,9 +98,7 @@ class UpgradeK3s(NodeFault):
         location = super().arm(seconds + _UPLOAD_SECONDS)
         new = f"{self._staging_prefix()}.new"
         self.node.send(new, _read_blocks(binary), size=binary.stat().st_size, sha256=_sha256(binary), mode=0o755)
-        obstacle = upgrade_obstacle(
-            *(revert_timer.script_output(self.node, _VERSION, path) for path in (self._binary_path(), new))
-        )
+        obstacle = upgrade_obstacle(*(self.query(_VERSION, path) for path in (self._binary_path(), new)))
         if obstacle:
             raise PreflightFailed(
                 f"upgrade-k3s of {self.target}: {obstacle}",
@@ -111,17 +107,17 @@ class UpgradeK3s(NodeFault):
         return location
 
     def revert_script(self) -> str:
-        return f"old={self._staging_prefix()}{OLD_SUFFIX} stays={self._marker_path}\n{RESTORE_BINARY_SCRIPT}"
+        return f"old={self._staging_prefix()}{OLD_SUFFIX} marker={self.marker_path}\n{RESTORE_BINARY_SCRIPT}"
 
     def inject(self) -> str:
         unit = self._k3s_unit()
         if self._previous_invocation is None:
-            self._previous_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, unit)
+            self._previous_invocation = self.query(_INVOCATION_ID, unit)
         prefix = self._staging_prefix()
         if self.timer.is_armed():
             super().arm(self._duration + _MARGIN_SECONDS)
         self.timer.run_guarded(
-            _REPLACE, self._binary_path(), f"{prefix}.new", f"{prefix}{OLD_SUFFIX}", self._marker_path, unit
+            _REPLACE, self._binary_path(), f"{prefix}.new", f"{prefix}{OLD_SUFFIX}", self.marker_path, unit
         )
         deadline = time.monotonic() + _START_SECONDS
         while not self._is_up() and time.monotonic() < deadline:
@@ -132,9 +128,7 @@ class UpgradeK3s(NodeFault):
     def confirm(self) -> str:
         if self._previous_invocation is None or not self._has_restarted():
             return ""
-        version = revert_timer.script_output(
-            self.node, 'k3s --version | head -n 1; [ -e "$1" ]', f"{self._staging_prefix()}{OLD_SUFFIX}"
-        )
+        version = self.query('k3s --version | head -n 1; [ -e "$1" ]', f"{self._staging_prefix()}{OLD_SUFFIX}")
         return f"{self._unit} was restarted: {version}"
 
     def _is_up(self) -> bool:
@@ -144,11 +138,11 @@ class UpgradeK3s(NodeFault):
             return False
 
     def _has_restarted(self) -> bool:
-        new_invocation = revert_timer.script_output(self.node, _INVOCATION_ID, self._unit) != self._previous_invocation
-        return new_invocation and revert_timer.script_output(self.node, _ACTIVE, self._unit) == "active"
+        new_invocation = self.query(_INVOCATION_ID, self._unit) != self._previous_invocation
+        return new_invocation and self.query(_ACTIVE, self._unit) == "active"
 
     def _binary_path(self) -> str:
-        self._program = self._program or revert_timer.script_output(self.node, _BINARY_PATH)
+        self._program = self._program or self.query(_BINARY_PATH)
         return self._program
 
     def _staging_prefix(self) -> str:
@@ -156,7 +150,7 @@ class UpgradeK3s(NodeFault):
 
     def _k3s_unit(self) -> str:
         # Cached, because no unit is active during the restart.
-        self._unit = self._unit or revert_timer.script_output(self.node, _UNIT)
+        self._unit = self._unit or self.query(_UNIT)
         return self._unit
 
 

@@ -41,7 +41,7 @@ curl --silent --output /dev/null --max-time 15 "$1" || echo "it cannot reach $1,
 """
 """The request is unauthenticated, so any HTTP status counts as success."""
 _PROGRAM = "drkit.drill.faults.watchdog_process"
-_FIRED_DIR = "/run/drkit-undone"
+_FIRED_DIR = "/run/drkit-reverted"
 """Contains one file per revert that the watchdog ran, until drkit has seen it."""
 
 _NOTE_SUFFIX = ".json"
@@ -54,9 +54,8 @@ def watchdog_obstacle(node: Node, address: str) -> str:
         NodeUnreachable: the host does not respond.
     """
     # A node without a public address often has no outbound route either.
-    return revert_timer.unmet_requirements(node, ["curl", "grep"]) or revert_timer.script_output(
-        node, _REACHABILITY_SCRIPT, address
-    )
+    problem = revert_timer.unmet_requirements(node, ["curl", "grep"])
+    return problem or revert_timer.script_output(node, _REACHABILITY_SCRIPT, address)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Computation of a drill's verdict from its record alone. Pure.
+"""Computation of a drill's verdict from its record alone.
 
 The record format is defined in ``drkit.drill.record``. The judge applies these rules:
 
@@ -8,8 +8,8 @@ The record format is defined in ``drkit.drill.record``. The judge applies these 
   all requests hang, the outage ends when the first response arrives.
 - A failure of drkit's own tunnel proves nothing about the target. Nor does a period in which this machine was
   suspended.
-- An outage is measured to within ± Δ. A window is exceeded if the measured duration is longer (simple acceptance, JCGM
-  106:2012, 8.2). If the difference is below Δ, a note marks the run as inconclusive.
+- An outage is measured with a known error. A window is exceeded if the measured duration is longer (simple acceptance,
+  JCGM 106:2012, 8.2). If the difference is below the error, a note marks the run as inconclusive.
 - A request that was skipped because the session was busy is neither a success nor a failure. It counts toward latency,
   and a note is added if it could hide an outage.
 - A window of 0 means that no request may fail. Any other window shorter than the probe interval cannot be judged.

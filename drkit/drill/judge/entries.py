@@ -1,4 +1,4 @@
-"""A record's entries, grouped by kind, stored compactly and independent of line order. Pure."""
+"""A record's entries, grouped by kind, stored compactly and independent of line order."""
 
 from __future__ import annotations
 

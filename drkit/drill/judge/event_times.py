@@ -1,4 +1,4 @@
-"""When a drill's faults and cluster events happened, and whether the expected events occurred. Pure."""
+"""The times of a drill's faults and cluster events, and the checks that are based on those events."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class FaultHistory:
 
     @property
     def last_reverted(self) -> float | None:
-        return max((fault.undone for fault in self.observed if fault.undone is not None), default=None)
+        return max((fault.reverted for fault in self.observed if fault.reverted is not None), default=None)
 
     def last_sent_before(self, at: float) -> float | None:
         """Return when the last fault up to time ``at`` was sent."""
@@ -144,15 +144,10 @@ def _time_event(event: ClusterEvent, started: datetime | None) -> TimedEvent:
         late = f", seen up to {within:.1f} s late" if within > _TIMESTAMP_RESOLUTION_SECONDS else ""
         return TimedEvent(event.at, event, description + late)
     stamped = (stamp - started).total_seconds()
-    if (
-        within > _TIMESTAMP_RESOLUTION_SECONDS
-        and event.at - within - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at
-    ):
-        return TimedEvent(
-            round(max(stamped, event.at - within), 6),
-            event,
-            f"{description}, by its timestamp {event.timestamp}, seen later",
-        )
+    earliest = event.at - within
+    if within > _TIMESTAMP_RESOLUTION_SECONDS and earliest - _TIMESTAMP_RESOLUTION_SECONDS <= stamped <= event.at:
+        description += f", by its timestamp {event.timestamp}, seen later"
+        return TimedEvent(round(max(stamped, earliest), 6), event, description)
     return TimedEvent(event.at, event, f"{description}, stamped {event.timestamp}")
 
 
@@ -223,7 +218,7 @@ def list_recoveries(
 
 def check_expected_events(drill: Drill, recoveries: Sequence[Milestone]) -> Iterator[VerdictFinding]:
     """Yield a finding for each expected event that did not occur."""
-    occurred = {recovery.what for recovery in recoveries}
+    occurred = {recovery.kind for recovery in recoveries}
     if PROMOTED in drill.expect and PROMOTED not in occurred:
         yield exceeded("a promotion was expected, but none was observed")
     if RESCHEDULED in drill.expect and RESCHEDULED not in occurred:
@@ -239,7 +234,7 @@ def check_concurrent_backup(drill: Drill, events: Iterable[ClusterEvent]) -> Ite
         yield invalid("the result of the concurrent backup was not recorded")
     elif (status := str(ended.details.get("status", ""))) != "0":
         message = str(ended.details.get("message", ""))
-        yield exceeded(f"the concurrent backup failed with exit code {status}{f': {message}' if message else ''}")
+        yield exceeded(_with_reason(f"the concurrent backup failed with exit code {status}", message))
 
 
 def check_watch_errors(events: Sequence[TimedEvent]) -> Iterator[VerdictFinding]:

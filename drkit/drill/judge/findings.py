@@ -1,4 +1,4 @@
-"""The findings that make up a verdict, and the checks of windows and declared patches. Pure."""
+"""The findings that make up a verdict, and the checks of windows and declared patches."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
     too_long = [outage for outage in ended if outage.observed_seconds > series.window]
     if too_long:
         worst = max(too_long, key=lambda outage: outage.observed_seconds)
-        qualifier = "at least " if worst.hidden else ""
+        qualifier = "at least " if worst.unobserved else ""
         others = f"; {len(too_long) - 1} more of its outages were too long" if len(too_long) > 1 else ""
         yield exceeded(
             f"{name} was down for {format_seconds(worst.seconds)} ± {format_seconds(worst.error)},"
@@ -120,8 +120,8 @@ def check_patches(drill: Drill, status: PatchSurvival | None) -> Iterator[Verdic
     """Yield findings about lost patches, if the scenario requires the patches to survive."""
     if PATCHES_KEPT not in drill.hold:
         return
-    if status is None or status.said:
-        reason = f": {status.said}" if status else ""
+    if status is None or status.error:
+        reason = f": {status.error}" if status else ""
         yield invalid(f"cannot determine whether the patches were kept{reason}")
     elif status.lost:
         yield exceeded(f"patches were lost: {status.lost}; run drkit harden to apply them again")

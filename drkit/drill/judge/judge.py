@@ -1,4 +1,7 @@
-"""The judge's entry point. The rules are listed in the package docstring. Pure."""
+"""The judge's entry points. The rules are listed in the package docstring.
+
+A record file is untrusted. The judge and the reports rely on the type and range checks in this module.
+"""
 
 from __future__ import annotations
 
@@ -67,8 +70,8 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
     begin, drill = grouped.begin, _parse_drill(grouped)
     ended = grouped.last_at if grouped.end is None else grouped.end.at
     history, events = build_fault_history(drill, grouped.phases), time_events(begin, grouped.events)
-    promoted, moved = find_promotions(events, history), find_rescheduled_pods(drill, events, history)
-    recoveries = list_recoveries(promoted, moved, history)
+    promoted, rescheduled = find_promotions(events, history), find_rescheduled_pods(drill, events, history)
+    recoveries = list_recoveries(promoted, rescheduled, history)
     ledger_checks, patch_status = check_ledgers(drill, grouped), read_patch_status(grouped.events)
     results, findings = _judge_series(drill, grouped, history, collect_causes(drill, events, history), ended)
     findings = [
@@ -81,8 +84,9 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         *check_patches(drill, patch_status),
         *check_has_write_probe(drill),
         *(finding for check in ledger_checks for finding in check.findings),
-        *_note_stand_ins(begin.stand_ins),
     ]
+    if caveat := stand_in_caveat(begin.stand_ins):
+        findings.append(note(caveat))
     outcome, reasons, notes = combine_findings(findings)
     return Verdict(
         run=begin.run,
@@ -94,7 +98,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         reasons=reasons,
         notes=notes,
         faults=history.observed,
-        happened=tuple(recoveries),
+        recoveries=tuple(recoveries),
         series=tuple(results),
         ledgers=tuple(check.ledger for check in ledger_checks),
         ended=ended,
@@ -102,7 +106,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         hold=drill.hold,
         patches=patch_status,
         stand_ins=begin.stand_ins,
-        unsound=any(finding.outcome == INVALID for finding in findings),
+        inconclusive=any(finding.outcome == INVALID for finding in findings),
     )
 
 
@@ -132,20 +136,17 @@ def _judge_series(
         requests = packed.unpack() if packed else []
         skipped = sorted(packed.skipped) if packed else []
         findings += validate_series(spec, requests, skipped, packed.first_error if packed else "", times)
-        baseline = percentile(
-            sorted(request.at - request.due for request in requests if request.ok and request.at <= since),
-            _BASELINE_PERCENTILE,
-        )
+        latencies = sorted(request.at - request.due for request in requests if request.ok and request.at <= since)
+        baseline = percentile(latencies, _BASELINE_PERCENTILE)
         # A lost session must reconnect, so allow it the latency of the probe's new connections, judged just before.
         baseline = baselines[spec.probe.name] = max(baseline, baselines.get(spec.probe.name, 0.0))
         # A response slower than the window is a failure, regardless of the probe's timeout.
         criteria = OutageCriteria(spec.probe.every, drill.needed, baseline, spec.probe.window or math.inf)
-        detected = find_outages(
-            [request for request in without_tunnel_failures(spec, requests) if request.at > since], criteria, skipped
-        )
+        delivered = without_tunnel_failures(spec, requests)
+        detected = find_outages([request for request in delivered if request.at > since], criteria, skipped)
         findings += check_adjacent_tunnel_failures(spec, requests, detected)
         path = recorded_path(grouped.begin.paths, spec.probe)
-        failed = [request for request in without_tunnel_failures(spec, requests) if not request.ok]
+        failed = [request for request in delivered if not request.ok]
         detected = [replace(outage, parts=causes.break_down(outage, spec.probe, path, failed)) for outage in detected]
         predicted = None if spec.session else grouped.begin.predicted.get(spec.probe.name)
         results.append(summarize_series(spec, requests, detected, skipped, predicted))
@@ -182,8 +183,3 @@ def _check_recovery(drill: Drill, grouped: GroupedEntries, history: FaultHistory
 def _health_checks_start(grouped: GroupedEntries, reverted: float) -> float:
     """Return when the health checks began. They wait for a concurrent backup to finish."""
     return max([reverted, *(event.at for event in grouped.events if event.type == BACKUP_ENDED)])
-
-
-def _note_stand_ins(stand_ins: Iterable[str]) -> Iterator[VerdictFinding]:
-    if caveat := stand_in_caveat(stand_ins):
-        yield note(caveat)

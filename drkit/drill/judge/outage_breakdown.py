@@ -1,4 +1,4 @@
-"""The breakdown of an outage into its causes. Pure.
+"""The breakdown of an outage into its causes.
 
 Recovery steps run concurrently, so the outage is attributed to the last step before it ended. An event counts only if
 it lies on the probe's own path and can produce the errors that the probe got. Each step is preceded by the steps that
@@ -129,7 +129,7 @@ class _CauseSearch:
 
     @property
     def _errors_suffix(self) -> str:
-        return f"; errors: {self.outage.said}" if self.outage.said else ""
+        return f"; errors: {self.outage.top_errors}" if self.outage.top_errors else ""
 
     def _candidates(self) -> Iterator[tuple[str, TimedEvent]]:
         for name in (BALANCER, ENDPOINTS, RESCHEDULING, PROMOTION):
@@ -179,11 +179,8 @@ class _CauseSearch:
         elif began - self.outage.first_failure > _SAMPLING_ERROR_SECONDS:
             yield OTHER, began, f"no session was seen waiting yet{self._errors_suffix}"
         name = REPLICATION if details.get("event") == SYNC_REP else OTHER
-        yield (
-            name,
-            wait.at,
-            f"sessions on {details.get('instance')} waited for {details.get('event')}{self._errors_suffix}",
-        )
+        evidence = f"sessions on {details.get('instance')} waited for {details.get('event')}{self._errors_suffix}"
+        yield name, wait.at, evidence
 
     def _is_reconnection(self, cause: str, since: float, until: float) -> bool:
         longest = _POOLED_RECONNECT_SECONDS if self.path.pooled else _RECONNECT_SECONDS
@@ -277,7 +274,7 @@ def blocks_probe(wait: TimedEvent, kind: str, path: RequestPath, errors: Iterabl
     """Return whether the sessions that waited are the probe's own, or took the connections that it needs."""
     if any(_NO_SLOTS.match(error) for error in errors):
         return True
-    clients = record.PROBES if kind in {SQL_READ, SQL_WRITE} else record.APPLICATIONS
+    clients = record.PROBES if kind in _SQL_KINDS else record.APPLICATIONS
     # A read commits nothing. It waits only if the writes have filled its pool.
     return wait.event.details.get("clients") == clients and (kind != SQL_READ or path.pooled)
 
@@ -297,10 +294,9 @@ def waits_on_primaries(events: Iterable[TimedEvent]) -> list[TimedEvent]:
     waits = []
     for timed in events:
         cluster, details = timed.event.subject, timed.event.details
+        instance = details.get("instance")
         if timed.kind == record.NEW_PRIMARY:
             primaries[cluster] = details.get("to")
-        elif timed.kind == record.WAIT_ENDED and primaries.get(cluster, details.get("instance")) == details.get(
-            "instance"
-        ):
+        elif timed.kind == record.WAIT_ENDED and primaries.get(cluster, instance) == instance:
             waits.append(timed)
     return waits

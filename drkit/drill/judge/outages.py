@@ -1,4 +1,4 @@
-"""Outage detection and statistics for a series of probe requests. Pure."""
+"""Outage detection, statistics and the window check for a series of probe requests."""
 
 from __future__ import annotations
 
@@ -28,9 +28,6 @@ _OUTLIER_NEIGHBORS, _OUTLIER_SHARE = 20, 0.1
 _MAX_REPORTED_ERRORS = 2
 """How many of the most frequent errors are reported for an outage."""
 _MAX_ERROR_LENGTH = 100
-
-
-_due = attrgetter("due")
 
 
 @dataclass
@@ -148,8 +145,8 @@ def _close_outage(
         failed=outage.failed,
         sent=sent,
         flapped=sent - outage.failed,
-        said=_summarize_errors(requests[outage.first_index : outage.last_index + 1]),
-        hidden=round(gap_at_end * criteria.interval, 6),
+        top_errors=_summarize_errors(requests[outage.first_index : outage.last_index + 1]),
+        unobserved=round(gap_at_end * criteria.interval, 6),
     )
 
 
@@ -163,7 +160,7 @@ def _summarize_errors(requests: Sequence[SentRequest]) -> str:
 def _count_skipped_before(request: SentRequest, skipped: Sequence[UnsentRequest]) -> int:
     """Count the consecutive skipped requests immediately before ``request``."""
     count = 0
-    for previous in reversed(skipped[: bisect_left(skipped, request.due, key=_due)]):
+    for previous in reversed(skipped[: bisect_left(skipped, request.due, key=attrgetter("due"))]):
         if previous.number != request.number - count - 1:
             break
         count += 1
@@ -233,7 +230,7 @@ def summarize_series(
         latency_p99=percentile(latencies, 0.99),
         predicted=seconds,
         predicted_error=error,
-        not_asked=len(skipped),
+        skipped=len(skipped),
     )
 
 

@@ -1,4 +1,4 @@
-"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels. Pure."""
+"""Checks that a run can be judged: its record, steady state, faults, prober and tunnels."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _validate_faults(faults: FaultHistory) -> Iterator[VerdictFinding]:
             " ended it, the revert timer fired, or it was reverted manually"
         )
     for fault in faults.observed:
-        if fault.sent is not None and fault.undone is not None and fault.undone < fault.sent:
+        if fault.sent is not None and fault.reverted is not None and fault.reverted < fault.sent:
             yield invalid(f"{fault.fault} of {fault.target} was reverted before it was sent: the record is damaged")
 
 

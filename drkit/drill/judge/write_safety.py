@@ -1,4 +1,4 @@
-"""Checks that no acknowledged write was lost and that only one primary accepted writes. Pure."""
+"""Checks that no acknowledged write was lost and that only one primary accepted writes."""
 
 from __future__ import annotations
 
@@ -95,8 +95,8 @@ def _check_ledger(
         lost=tuple(sorted(set().union(*missing.values()))) if _primary_names(rows) else (),
         missing=tuple((name, len(absent)) for name, absent in missing.items()),
         duplicated=_duplicated_rows(rows),
-        strangers=len(anywhere) - sum(row in anywhere for row in attempted),
-        unknown_done=sum(row in anywhere for row in unknown),
+        unexpected=len(anywhere) - sum(row in anywhere for row in attempted),
+        unknown_committed=sum(row in anywhere for row in unknown),
         two_primaries=split_brain,
         unchecked=_unchecked_instances(rows),
     )
@@ -120,11 +120,8 @@ def _unchecked_instances(rows: Sequence[InstanceRows]) -> tuple[str, ...]:
 
 
 def _duplicated_rows(rows: Sequence[InstanceRows]) -> tuple[int, ...]:
-    return tuple(
-        sorted(
-            {int(row) for entry in rows if not entry.message for row, times in entry.duplicates.items() if times > 1}
-        )
-    )
+    counts = (pair for entry in rows if not entry.message for pair in entry.duplicates.items())
+    return tuple(sorted({int(row) for row, count in counts if count > 1}))
 
 
 def _report_lost_rows(
@@ -136,19 +133,14 @@ def _report_lost_rows(
     if nowhere:
         yield lost(f"{len(nowhere)} {of_total} are missing on all reachable instances: rows {_format_rows(nowhere)}")
     reported = set(nowhere)
-    for entry in sorted(
-        (entry for entry in rows if entry.instance in missing), key=lambda entry: entry.role != PRIMARY
-    ):
-        absent = set(missing[entry.instance]) - reported
-        if absent and entry.role == PRIMARY:
-            yield lost(
-                f"{len(absent)} {of_total} are missing on the primary {entry.instance}: rows {_format_rows(absent)}"
-            )
+    for entry in sorted(rows, key=lambda entry: entry.role != PRIMARY):
+        absent = set(missing.get(entry.instance, ())) - reported
+        if not absent:
+            continue
+        role = PRIMARY if entry.role == PRIMARY else "replica"
+        yield lost(f"{len(absent)} {of_total} are missing on the {role} {entry.instance}: rows {_format_rows(absent)}")
+        if role == PRIMARY:
             reported |= absent
-        elif absent:
-            yield lost(
-                f"{len(absent)} {of_total} are missing on the replica {entry.instance}: rows {_format_rows(absent)}"
-            )
 
 
 def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[InstanceRows]) -> Iterator[VerdictFinding]:
@@ -187,8 +179,8 @@ def _note_anomalies(ledger: WriteSummary, failed_but_committed: int) -> Iterator
     if ledger.duplicated:
         rows = f"{format_count(len(ledger.duplicated), 'row')} of {name}"
         yield note(f"{rows} stored more than once: {_format_rows(ledger.duplicated)}")
-    if ledger.strangers:
-        yield note(f"{format_count(ledger.strangers, 'row')} found that {name} never tried to write")
+    if ledger.unexpected:
+        yield note(f"{format_count(ledger.unexpected, 'row')} found that {name} never tried to write")
 
 
 def _format_rows(rows: Collection[int]) -> str:

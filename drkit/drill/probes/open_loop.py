@@ -116,7 +116,7 @@ class RecordWriter:
             while batch := self._next_batch():
                 last = len(batch) - 1
                 # One fsync covers the whole batch.
-                durably = any(item[1] for item in batch)
+                durably = any(needs_sync for _, needs_sync in batch)
                 for index, (entry, _) in enumerate(batch):
                     self._recorder.write(entry, durably=durably and index == last)
         except OSError as error:
@@ -230,17 +230,17 @@ class SeriesRunner:
         except (RequestFailed, OSError, EOFError) as error:
             outcome, reason = UNKNOWN if pending.in_doubt else FAILED, failure_reason(error)
         entry = ProbeResult(
-            self._recorder.at(),
-            self._timetable.probe,
-            number,
-            self._timetable.due(number),
-            sent,
-            outcome,
-            self._timetable.session,
-            reason,
-            row,
-            "" if reply is None else reply.server,
-            None if reply is None else reply.timeline,
+            at=self._recorder.at(),
+            probe=self._timetable.probe,
+            number=number,
+            due=self._timetable.due(number),
+            sent=sent,
+            outcome=outcome,
+            session=self._timetable.session,
+            message=reason,
+            row=row,
+            server="" if reply is None else reply.server,
+            timeline=None if reply is None else reply.timeline,
         )
         # The record of an acknowledged write must survive a crash of this machine.
         self._writer.put(entry, durably=row is not None and outcome == OK)
@@ -288,18 +288,13 @@ def build_timetables(probes: Sequence[tuple[Probe, bool]], start: float) -> list
         for probe, writes in probes
         for session in ((False, True) if probe.session else (False,))
     ]
-    writers = [item for item in series if item[2]]
-    rows = {id(item): (index, len(writers)) for index, item in enumerate(writers)}
-    return [
-        Timetable(
-            item[0].name,
-            item[1],
-            round(start + item[0].every * index / len(series), 6),
-            item[0].every,
-            rows.get(id(item)),
-        )
-        for index, item in enumerate(series)
-    ]
+    writers = [index for index, (_, _, writes) in enumerate(series) if writes]
+    timetables = []
+    for index, (probe, session, writes) in enumerate(series):
+        first = round(start + probe.every * index / len(series), 6)
+        row = (writers.index(index), len(writers)) if writes else None
+        timetables.append(Timetable(probe.name, session, first, probe.every, row))
+    return timetables
 
 
 def unrecorded_writes(
@@ -322,13 +317,13 @@ def unrecorded_writes(
             if number not in recorded[key]:
                 due = timetable.due(number)
                 yield ProbeResult(
-                    until,
-                    timetable.probe,
-                    number,
-                    due,
-                    due,
-                    UNKNOWN,
-                    timetable.session,
-                    _UNRECORDED_REASON,
-                    timetable.row_of(number),
+                    at=until,
+                    probe=timetable.probe,
+                    number=number,
+                    due=due,
+                    sent=due,
+                    outcome=UNKNOWN,
+                    session=timetable.session,
+                    message=_UNRECORDED_REASON,
+                    row=timetable.row_of(number),
                 )

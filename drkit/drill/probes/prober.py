@@ -97,6 +97,7 @@ class ProberProcess:
         assert child.stdin is not None  # noqa: S101 - all three are pipes
         assert child.stdout is not None  # noqa: S101
         assert child.stderr is not None  # noqa: S101
+        self._stdin, self._stdout = child.stdin, child.stdout
         self._stderr_tail = process.TailReader(child.stderr)
         self._timetables: list[Timetable] = []
         self._started_at: float | None = None
@@ -152,8 +153,7 @@ class ProberProcess:
         timeouts = [spec.probe.timeout for spec in self._config.specs]
         try:
             with self._stdin_lock:
-                assert self._child.stdin is not None  # noqa: S101 - see __init__
-                self._child.stdin.close()
+                self._stdin.close()
             self._child.wait(max(timeouts, default=0.0) + _STOP_GRACE_SECONDS)
         except (subprocess.TimeoutExpired, BrokenPipeError):
             pass
@@ -187,18 +187,12 @@ class ProberProcess:
         )
 
     def _send(self, message: bytes) -> None:
-        with self._stdin_lock:
-            stdin = self._child.stdin
-            assert stdin is not None  # noqa: S101 - see __init__
-            try:
-                stdin.write(message + b"\n")
-                stdin.flush()
-            except (BrokenPipeError, ValueError):  # check_alive and stop report a dead process
-                return
+        with self._stdin_lock, suppress(BrokenPipeError, ValueError):  # check_alive and stop report a dead process
+            self._stdin.write(message + b"\n")
+            self._stdin.flush()
 
     def _listen(self) -> None:
-        assert self._child.stdout is not None  # noqa: S101 - see __init__
-        for line in self._child.stdout:
+        for line in self._stdout:
             if not line.endswith(b"\n"):
                 break  # killed in the middle of a line
             message = json.loads(line)
@@ -220,7 +214,7 @@ class ProberProcess:
         while not self._ended.is_set():
             try:
                 address = self._tunnels.reopen(tunnel)
-            except (DrkitError, process.DeadlineExceeded):
+            except (DrkitError, DeadlineExceeded):
                 self._ended.wait(_TUNNEL_RETRY_SECONDS)
             else:
                 self._send(json.dumps({"tunnel": tunnel, "address": address}).encode())

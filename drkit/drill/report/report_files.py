@@ -139,21 +139,15 @@ def render_junit(verdicts: Iterable[Verdict], not_run: Iterable[SkippedScenario]
 def _junit_suite(verdict: Verdict) -> ET.Element:
     suite = ET.Element("testsuite", name=printable(verdict.scenario), timestamp=printable(verdict.started[:19]))
     properties = ET.SubElement(suite, "properties")
-    for name, value in (
-        ("run", verdict.run),
-        ("cluster", verdict.cluster),
-        ("outcome", verdict.outcome),
-        ("title", verdict.title),
-    ):
-        ET.SubElement(properties, "property", name=name, value=printable(value))
+    for name in ("run", "cluster", "outcome", "title"):
+        ET.SubElement(properties, "property", name=name, value=printable(getattr(verdict, name)))
     overall = _add_case(suite, verdict.scenario, OVERALL_CASE, verdict.ended)
     if verdict.outcome != KEPT:
         kind = _ERROR if verdict.outcome == INVALID else _FAILURE
         _add_result(overall, kind, verdict.outcome, wording.verdict_headline(verdict), verdict.reasons)
     for requirement in wording.list_requirements(verdict):
-        _add_requirement_result(
-            _add_case(suite, verdict.scenario, requirement.name, requirement.seconds or 0.0), requirement, verdict
-        )
+        case = _add_case(suite, verdict.scenario, requirement.name, requirement.seconds or 0.0)
+        _add_requirement_result(case, requirement, verdict)
     ET.SubElement(suite, "system-out").text = "\n".join(verdict_text.render_verdict(verdict))
     _set_counts(suite, verdict.ended)
     return suite
@@ -168,7 +162,7 @@ def _add_requirement_result(case: ET.Element, requirement: DrillRequirement, ver
 
 def _junit_suite_not_run(skipped: SkippedScenario) -> ET.Element:
     suite = ET.Element("testsuite", name=printable(skipped.scenario))
-    _add_result(_add_case(suite, skipped.scenario, OVERALL_CASE, 0.0), _ERROR, INVALID, skipped.why)
+    _add_result(_add_case(suite, skipped.scenario, OVERALL_CASE, 0.0), _ERROR, INVALID, skipped.reason)
     _set_counts(suite, 0.0)
     return suite
 

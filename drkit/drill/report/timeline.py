@@ -1,4 +1,4 @@
-"""A drill's timeline as SVG: faults and cluster events on top, then a row for each probe. Pure.
+"""A drill's timeline as SVG: faults and cluster events on top, then a row for each probe.
 
 Colors and strokes come from CSS classes, which the page defines for light and dark themes. Failures are drawn taller
 than successes, so the chart does not rely on color alone.
@@ -14,7 +14,7 @@ from drkit.common.text_format import escape_html
 from drkit.drill import record
 from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult
 from drkit.drill.report import timeline_rows, wording
-from drkit.drill.report.timeline_rows import TimelineRow, render_row, truncate_label
+from drkit.drill.report.timeline_rows import CHAR_WIDTH, TimelineRow, render_row, truncate_label
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -51,8 +51,6 @@ _MERGE_PIXELS = 6.0
 WIDTH = 1080.0
 LEFT, RIGHT = 262.0, 914.0
 """The ends of the time axis. Labels go to its left and figures to its right."""
-_CHAR_WIDTH = 6.75
-"""Pixels per character of the 11 px monospace font."""
 _TOP = 40.0
 _FAULT_HEIGHT, _LANE_HEIGHT, _LANE_MARGIN = 26.0, 18.0, 12.0
 _LANES = 6
@@ -99,19 +97,14 @@ def build_markers(events: Iterable[ClusterEvent], x: Callable[[float], float]) -
 def _build_marker(group: Sequence[ClusterEvent], x: float) -> EventMarker:
     css_class, singular, plural = _EVENT_LABELS.get(group[0].type, (DECISION, group[0].type, group[0].type))
     subjects = {event.subject for event in group}
-    label = f"{shorten_subject(_subject(group[0]))} {singular}" if len(subjects) == 1 else f"{len(group)} {plural}"
+    label = f"{_subject_label(group[0])} {singular}" if len(subjects) == 1 else f"{len(group)} {plural}"
     return EventMarker(x, css_class, label, tuple(group))
 
 
-def _subject(event: ClusterEvent) -> str:
-    """Return the event's subject, or the new primary for a promotion."""
-    return str(event.details.get("to", event.subject)) if event.type == record.NEW_PRIMARY else event.subject
-
-
-def shorten_subject(name: str) -> str:
-    """Return the last component of a name, truncated to fit a label."""
-    last = name.rpartition("/")[2]
-    return last if len(last) <= _MAX_SUBJECT_LENGTH else f"{last[: _MAX_SUBJECT_LENGTH - 1]}…"
+def _subject_label(event: ClusterEvent) -> str:
+    """Return the short name of the event's subject, or of the new primary for a promotion."""
+    name = str(event.details.get("to", event.subject)) if event.type == NEW_PRIMARY else event.subject
+    return truncate_label(name.rpartition("/")[2], _MAX_SUBJECT_LENGTH)
 
 
 def place_markers(
@@ -141,8 +134,8 @@ def place_markers(
 
 
 @dataclass(frozen=True)
-class _TimeSpan:
-    """The time span of the chart, relative to the first fault."""
+class ChartSpan:
+    """The period that a chart's time axis covers, in seconds."""
 
     began: float
     seconds: float
@@ -158,9 +151,9 @@ class _Timeline:
         self._verdict = verdict
         self._origin = wording.time_origin(verdict.faults)
         self._end = _chart_end(verdict, entries)
-        self._axis = TimeAxis([_TimeSpan(-self._origin, self._end)], LEFT, RIGHT)
+        self._axis = TimeAxis([ChartSpan(-self._origin, self._end)], LEFT, RIGHT)
         events = [entry for entry in entries if isinstance(entry, ClusterEvent)]
-        self._markers = place_markers(build_markers(events, self._x), _LANES, _CHAR_WIDTH, LEFT, RIGHT)
+        self._markers = place_markers(build_markers(events, self._x), _LANES, CHAR_WIDTH, LEFT, RIGHT)
         self._promotions = [event for event in events if event.type == NEW_PRIMARY]
         self._lanes_top = _TOP + _FAULT_HEIGHT * len(verdict.faults)
         lanes = max((placed.lane + 1 for placed in self._markers), default=0)
@@ -227,7 +220,7 @@ class _Timeline:
         if fault.sent is None:
             yield f'<text class="tick" x="{WIDTH - 16:g}" y="{y + 16:g}" text-anchor="end">not sent</text>'
             return
-        left, right = self._x(fault.sent), self._x(self._end if fault.undone is None else fault.undone)
+        left, right = self._x(fault.sent), self._x(self._end if fault.reverted is None else fault.reverted)
         yield (
             f'<rect class="shade" x="{left:.1f}" y="{y + 11:g}" width="{right - left:.1f}" '
             f'height="{self._bottom - y - 11:g}"/>'
@@ -237,14 +230,14 @@ class _Timeline:
         for phase, at, shape in (
             ("sent", fault.sent, "M{x} {y}l-5 -5v10z"),
             ("observed", fault.observed, "M{x} {y}m0 -6l5 6l-5 6l-5 -6z"),
-            ("reverted", fault.undone, "M{x} {y}m-4.5 -4.5h9v9h-9z"),
+            ("reverted", fault.reverted, "M{x} {y}m-4.5 -4.5h9v9h-9z"),
         ):
             if at is not None:
                 path = shape.format(x=f"{self._x(at):.1f}", y=f"{y + 11:g}")
                 tooltip = escape_html(f"{name}: {phase} {wording.format_offset(at, self._origin)}")
                 yield f'<path class="phase {phase}" d="{path}"><title>{tooltip}</title></path>'
-        lasted = f"for {(self._end if fault.undone is None else fault.undone) - fault.sent:.1f} s"
-        label = lasted if fault.undone is not None else "not reverted"
+        lasted = f"for {(self._end if fault.reverted is None else fault.reverted) - fault.sent:.1f} s"
+        label = lasted if fault.reverted is not None else "not reverted"
         yield f'<text class="tick" x="{WIDTH - 16:g}" y="{y + 15:g}" text-anchor="end">{label}</text>'
 
     def _event_markers(self) -> Iterator[str]:
@@ -271,6 +264,6 @@ def _describe_event(event: ClusterEvent, origin: float) -> str:
 def _chart_end(verdict: Verdict, entries: Sequence[RecordEntry]) -> float:
     """Return the record time of the last item drawn, which excludes the final wait."""
     entry_times = [entry.at for entry in entries if isinstance(entry, (ClusterEvent, ProbeResult))]
-    revert_times = [fault.undone for fault in verdict.faults if fault.undone is not None]
+    revert_times = [fault.reverted for fault in verdict.faults if fault.reverted is not None]
     outage_ends = [outage.first_failure + outage.seconds for series in verdict.series for outage in series.outages]
     return max([*entry_times, *revert_times, *outage_ends], default=verdict.ended) or 1.0

@@ -1,4 +1,4 @@
-"""One probe's row in the SVG timeline: label, latency, request strip and outages. Pure."""
+"""One probe's row in the SVG timeline: label, latency, request strip and outages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ _MIN_LATENCY, _MAX_LATENCY = 0.001, 10.0
 """The range of the logarithmic latency scale, in seconds."""
 _MIN_WIDTH_FOR_GAP = 4.0
 """Cells at least this many pixels wide are separated by a gap."""
-_CHAR_WIDTH = 6.75
+CHAR_WIDTH = 6.75
+"""Pixels per character of the 11 px monospace font."""
 
 MAX_CELLS = 640
 """More cells per strip would be narrower than a pixel on a small screen."""
@@ -41,9 +42,9 @@ _MAX_SEVERITY = 3
 _MAX_REASONS = 4
 
 
-def truncate_label(name: str) -> str:
+def truncate_label(name: str, limit: int = MAX_LABEL_LENGTH) -> str:
     """Truncate a label with an ellipsis if it is too long."""
-    return name if len(name) <= MAX_LABEL_LENGTH else f"{name[: MAX_LABEL_LENGTH - 1]}…"
+    return name if len(name) <= limit else f"{name[: limit - 1]}…"
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,7 @@ class RequestStrip:
 
     def cells(self, interval: float) -> list[StripCell]:
         """Group the requests, which are ``interval`` seconds apart, into cells."""
-        per_cell = -(-len(self.requests) // MAX_CELLS)
+        per_cell = math.ceil(len(self.requests) / MAX_CELLS)
         return [
             _build_cell(list(group), interval)
             for _, group in groupby(self.requests, key=lambda request: request.number // per_cell)
@@ -126,14 +127,8 @@ class _RowRenderer:
         plot: tuple[float, float],
         origin: float,
     ) -> None:
-        self._series, self._requests, self._top, self._x, self._plot, self._origin = (
-            series,
-            requests,
-            top,
-            x,
-            plot,
-            origin,
-        )
+        self._series, self._requests = series, requests
+        self._top, self._x, self._plot, self._origin = top, x, plot, origin
         self._cells = requests.cells(series.every)
 
     def lines(self) -> Iterator[str]:
@@ -149,10 +144,8 @@ class _RowRenderer:
     def _label(self) -> Iterator[str]:
         series, y = self._series, self._top
         name = wording.series_label(series)
-        label, title = (
-            truncate_label(name),
-            escape_html(f"{name}\n{series.kind}, every {series.every:g} s\n{series.where}"),
-        )
+        label = truncate_label(name)
+        title = escape_html(f"{name}\n{series.kind}, every {series.every:g} s\n{series.where}")
         yield f'<text class="label" x="{_MARGIN:g}" y="{y + 28:g}">{escape_html(label)}<title>{title}</title></text>'
         target = escape_html(truncate_label(series.where))
         yield f'<text class="tick" x="{_MARGIN:g}" y="{y + 44:g}">{target}</text>'
@@ -255,7 +248,7 @@ class _RowRenderer:
         for outage in sorted(self._series.outages, key=lambda outage: -outage.seconds):
             text = wording.format_outage_with_window(self._series, outage)
             left, right = self._ruler_span(outage)
-            width = _CHAR_WIDTH * len(text)
+            width = CHAR_WIDTH * len(text)
             for anchor, at, span in (
                 ("start", right + 7, (right + 1, right + 7 + width)),
                 ("end", left - 7, (left - 7 - width, left - 1)),

@@ -1,4 +1,4 @@
-"""The outages of one scenario across its runs, as text and as an HTML page. Pure."""
+"""The outages of one scenario across its runs, as text and as an HTML page."""
 
 from __future__ import annotations
 
@@ -48,20 +48,17 @@ class TrendPoint:
     """The result of one probe in one run.
 
     Attributes:
-        place: the run's index in the trend.
         seconds: the longest outage (± ``error``), or 0 if there was none.
-        over: whether the outage ended.
-        kept: whether the outage stayed within the window.
-        counts: whether the run was valid.
+        ended: whether the outage ended.
     """
 
-    place: int
+    run_index: int
     seconds: float
     error: float
     window: float | None
-    over: bool
-    kept: bool
-    counts: bool
+    ended: bool
+    within_window: bool
+    is_valid: bool
 
 
 @dataclass(frozen=True)
@@ -70,7 +67,7 @@ class TrendLine:
 
     Attributes:
         median: seconds, over the recent valid runs, like ``worst``. None if there are no such runs.
-        of: how many runs ``median`` and ``worst`` cover.
+        recent_runs: how many runs ``median`` and ``worst`` cover.
         at_least: whether the values are lower bounds, because an outage did not end.
     """
 
@@ -78,7 +75,7 @@ class TrendLine:
     points: tuple[TrendPoint, ...]
     median: float | None
     worst: float | None
-    of: int
+    recent_runs: int
     at_least: bool = False
 
     def format_seconds(self, seconds: float | None) -> str:
@@ -91,7 +88,7 @@ class Trend:
 
     Attributes:
         stand_ins: components that were simulated in any of the runs.
-        elsewhere: other clusters whose runs of the scenario are excluded.
+        other_clusters: other clusters whose runs of the scenario are excluded.
     """
 
     scenario: str
@@ -99,7 +96,7 @@ class Trend:
     lines: tuple[TrendLine, ...]
     cluster: str = ""
     stand_ins: tuple[str, ...] = ()
-    elsewhere: tuple[str, ...] = ()
+    other_clusters: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -146,10 +143,10 @@ def _build_point(index: int, series: ProbeSeries, *, valid: bool) -> TrendPoint:
 
 
 def _build_line(name: str, points: Sequence[TrendPoint]) -> TrendLine:
-    recent = [point for point in points if point.counts][-RECENT_RUNS:]
+    recent = [point for point in points if point.is_valid][-RECENT_RUNS:]
     seconds = [point.seconds for point in recent]
     middle, worst = (median(seconds), max(seconds)) if seconds else (None, None)
-    return TrendLine(name, tuple(points), middle, worst, len(recent), at_least=not all(point.over for point in recent))
+    return TrendLine(name, tuple(points), middle, worst, len(recent), at_least=not all(point.ended for point in recent))
 
 
 def render_trend(trend: Trend) -> list[str]:
@@ -170,22 +167,22 @@ def render_trend(trend: Trend) -> list[str]:
 
 def trend_notes(trend: Trend) -> list[str]:
     """Return the caveats that apply to a trend."""
-    excluded = f"excluded: runs on {', '.join(trend.elsewhere)}" if trend.elsewhere else ""
+    excluded = f"excluded: runs on {', '.join(trend.other_clusters)}" if trend.other_clusters else ""
     return [note for note in (stand_in_caveat(trend.stand_ins), excluded) if note]
 
 
 def _text_cell(line: TrendLine, index: int) -> str:
-    point = next((point for point in line.points if point.place == index), None)
+    point = next((point for point in line.points if point.run_index == index), None)
     if point is None:
         return wording.NO_VALUE
-    return format_point(point) + ("" if point.kept else " exceeded")
+    return format_point(point) + ("" if point.within_window else " exceeded")
 
 
 def format_point(point: TrendPoint) -> str:
     """Format the outage duration of one point."""
     if not point.seconds:
         return "no outage"
-    return wording.format_measurement(point.seconds, point.error) if point.over else f"≥ {point.seconds:.1f} s"
+    return wording.format_measurement(point.seconds, point.error) if point.ended else f"≥ {point.seconds:.1f} s"
 
 
 def trend_headline(trend: Trend) -> str:
@@ -229,7 +226,7 @@ def _format_start(run: TrendRun) -> str:
 
 
 def _html_cell(line: TrendLine, index: int) -> str:
-    return next((format_point(point) for point in line.points if point.place == index), wording.NO_VALUE)
+    return next((format_point(point) for point in line.points if point.run_index == index), wording.NO_VALUE)
 
 
 def _draw_chart(line: TrendLine, runs: Sequence[TrendRun], number: int) -> Iterator[str]:
@@ -252,7 +249,7 @@ def _draw_chart(line: TrendLine, runs: Sequence[TrendRun], number: int) -> Itera
     yield from _draw_dates(runs, positions)
     yield from _draw_window(line.points, positions, step, top)
     for point in line.points:
-        yield from _draw_dot(point, runs[point.place], positions[point.place], top)
+        yield from _draw_dot(point, runs[point.run_index], positions[point.run_index], top)
     yield "</svg>"
 
 
@@ -265,7 +262,7 @@ def _draw_label(line: TrendLine) -> Iterator[str]:
         yield f'<text class="figure" x="72" y="{y}">{line.format_seconds(seconds)}</text>'
     window = wording.format_window(line.points[-1].window)
     yield f'<text class="tick" x="16" y="106">window</text><text class="figure" x="72" y="106">{window}</text>'
-    yield f'<text class="tick" x="16" y="132">of the last {line.of}</text>'
+    yield f'<text class="tick" x="16" y="132">of the last {line.recent_runs}</text>'
 
 
 def _y(seconds: float, top: float) -> float:
@@ -300,7 +297,7 @@ def _draw_window(points: Sequence[TrendPoint], positions: Sequence[float], step:
         if point.window is None:
             previous = None
             continue
-        x, y = positions[point.place], _y(point.window, top)
+        x, y = positions[point.run_index], _y(point.window, top)
         path += f"M{x - half:.1f} {y:.1f}" if previous is None else f"H{x - step / 2:.1f}V{y:.1f}"
         path += f"H{x + half:.1f}"
         previous = point
@@ -309,7 +306,7 @@ def _draw_window(points: Sequence[TrendPoint], positions: Sequence[float], step:
 
 
 def _draw_dot(point: TrendPoint, run: TrendRun, x: float, top: float) -> Iterator[str]:
-    css_class = "void" if not point.counts else "good" if point.kept else "bad"
+    css_class = "void" if not point.is_valid else "good" if point.within_window else "bad"
     y = _y(point.seconds, top)
     tooltip = f"{run.run}: {run.outcome}\n{format_point(point)}"
     yield f'<g class="dot {css_class}">'

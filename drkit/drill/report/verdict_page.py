@@ -1,4 +1,4 @@
-"""A verdict as a self-contained HTML page, including the outage breakdown chart. Pure."""
+"""A verdict as a self-contained HTML page, including the outage breakdown chart."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from drkit.common.html import TimeAxis, html_document, html_figures, html_list, 
 from drkit.common.text_format import escape_html, format_duration
 from drkit.drill.record import FAILED, NEW_PRIMARY, OK, SESSION_BUSY, SKIPPED, UNKNOWN, BeginEntry, ClusterEvent
 from drkit.drill.report import timeline, wording
-from drkit.drill.report.timeline_rows import truncate_label
+from drkit.drill.report.timeline import LEFT, RIGHT, WIDTH, ChartSpan
+from drkit.drill.report.timeline_rows import CHAR_WIDTH, truncate_label
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST, OTHER, PARTS
 
 if TYPE_CHECKING:
@@ -24,11 +25,8 @@ _STYLE = Path(__file__).with_name("page.css")
 _LEGEND = {SKIPPED: f"skipped: {SESSION_BUSY}"}
 OUTCOME_CLASSES = {KEPT: "good", EXCEEDED: "bad", LOST: "bad", INVALID: "warning"}
 
-WIDTH = 1080.0
-_LEFT, _RIGHT = 262.0, 914.0
 _TOP = 34.0
 _BAR_HEIGHT, _THIN_BAR_HEIGHT, _ROW_HEIGHT, _PREDICTED_ROW_HEIGHT = 22.0, 12.0, 44.0, 66.0
-_CHAR_WIDTH = 6.75
 
 
 def render_verdict_page(verdict: Verdict, entries: Sequence[RecordEntry]) -> str:
@@ -91,14 +89,7 @@ class _Page:
         yield "</ul></figcaption>\n</figure>"
 
     def _windows(self) -> Iterator[str]:
-        headings = (
-            ("probe", 0),
-            ("window", 1),
-            ("longest outage", 1),
-            ("", 1),
-            ("predicted", 1),
-            ("failed", 1),
-        )
+        numeric_columns = ("window", "longest outage", "", "predicted", "failed", "p50", "p99")
         rows = [
             (
                 wording.series_label(series),
@@ -112,7 +103,7 @@ class _Page:
             )
             for series in self._verdict.series
         ]
-        yield from html_table("Windows", (*headings, ("p50", 1), ("p99", 1)), rows)
+        yield from html_table("Windows", [("probe", 0), *((name, 1) for name in numeric_columns)], rows)
 
     def _breakdown(self) -> Iterator[str]:
         if not self._breakdowns:
@@ -150,9 +141,9 @@ class _Page:
         ]
         if rows:
             yield from html_table("Requirements", (("requirement", 0), ("met", 0), ("evidence", 0)), rows)
-        elif self._verdict.happened:
+        elif self._verdict.recoveries:
             yield from html_list(
-                "Recovery events", [wording.describe_recovery(recovery) for recovery in self._verdict.happened]
+                "Recovery events", [wording.describe_recovery(recovery) for recovery in self._verdict.recoveries]
             )
 
     def _faults(self) -> Iterator[str]:
@@ -162,9 +153,9 @@ class _Page:
                 fault.target,
                 *(
                     wording.format_offset(at, self._origin)
-                    for at in (fault.sent, fault.acknowledged, fault.observed, fault.undone)
+                    for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)
                 ),
-                fault.said,
+                fault.message,
             )
             for fault in self._verdict.faults
         ]
@@ -226,16 +217,10 @@ def build_breakdowns(verdict: Verdict, predicted: Mapping[str, Any]) -> list[Out
         if outage is not None and outage.parts:
             began = outage.first_failure
             measured = [
-                BarSegment(part.name, part.began - began, part.ended - began, part.why) for part in outage.parts
+                BarSegment(part.name, part.began - began, part.ended - began, part.evidence) for part in outage.parts
             ]
-            breakdowns.append(
-                OutageBreakdown(
-                    series,
-                    outage.error,
-                    tuple(measured),
-                    tuple(_predicted_segments(series, predicted.get(series.probe))),
-                )
-            )
+            segments = tuple(_predicted_segments(series, predicted.get(series.probe)))
+            breakdowns.append(OutageBreakdown(series, outage.error, tuple(measured), segments))
     return breakdowns
 
 
@@ -269,14 +254,8 @@ def render_breakdowns(breakdowns: Sequence[OutageBreakdown]) -> str:
     return "\n".join(_draw_chart(breakdowns))
 
 
-@dataclass(frozen=True)
-class _TimeSpan:
-    began: float
-    seconds: float
-
-
 def _draw_chart(breakdowns: Sequence[OutageBreakdown]) -> Iterator[str]:
-    axis = TimeAxis([_TimeSpan(0.0, max(breakdown.longest for breakdown in breakdowns) * 1.02)], _LEFT, _RIGHT)
+    axis = TimeAxis([ChartSpan(0.0, max(breakdown.longest for breakdown in breakdowns) * 1.02)], LEFT, RIGHT)
     heights = [_ROW_HEIGHT if breakdown.series.predicted is None else _PREDICTED_ROW_HEIGHT for breakdown in breakdowns]
     height = _TOP + sum(heights)
     yield (
@@ -331,7 +310,7 @@ def _draw_bar(segments: Sequence[BarSegment], axis: TimeAxis, y: float, height: 
         text = f"{segment.name} {segment.ended - segment.began:.1f} s"
         yield f'<g class="piece {segment_class(segment.name)}">'
         yield f'<rect x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{height:g}" rx="1.5"/>'
-        if height == _BAR_HEIGHT and _CHAR_WIDTH * len(text) + 14 <= width:
+        if height == _BAR_HEIGHT and CHAR_WIDTH * len(text) + 14 <= width:
             yield f'<text class="inside" x="{left + 7:.1f}" y="{y + 15:g}">{escape_html(text)}</text>'
         tooltip = f"{text}\n{segment.evidence}" if segment.evidence else text
         yield f"<title>{escape_html(tooltip.strip())}</title></g>"

@@ -1,4 +1,4 @@
-"""Terminal output for a drill's verdict and for the combined result of a suite. Pure."""
+"""A verdict as text: the terminal reports of a drill and a suite, and the wording that all reports share."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class SkippedScenario:
     """A scenario of a suite that produced no verdict, for example because its preflight failed."""
 
     scenario: str
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class SuiteResult:
             "outcome": self.outcome,
             "exit_code": self.exit_code,
             "verdicts": [verdict.as_json() for verdict in self.verdicts],
-            "unrun": [asdict(skipped) for skipped in self.not_run],
+            "not_run": [asdict(skipped) for skipped in self.not_run],
         }
 
 
@@ -68,7 +68,8 @@ def render_suite(suite: SuiteResult) -> list[str]:
         for verdict in suite.verdicts
     ]
     rows += [
-        [printable(skipped.scenario), "not run", wording.NO_VALUE, printable(skipped.why)] for skipped in suite.not_run
+        [printable(skipped.scenario), "not run", wording.NO_VALUE, printable(skipped.reason)]
+        for skipped in suite.not_run
     ]
     return [_suite_headline(suite), "", *format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
 
@@ -103,7 +104,11 @@ def _main_cause(verdict: Verdict) -> Iterator[str]:
     worst = max(down, key=lambda series: (series.beyond is not None, series.beyond, series.longest), default=None)
     if worst is not None and (outage := wording.longest_outage(worst)):
         part = max(outage.parts, key=lambda part: part.seconds, default=None)
-        cause = "not explained" if part is None else f"{part.name}, {part.seconds:.1f} s: {part.why}".removesuffix(": ")
+        cause = (
+            "not explained"
+            if part is None
+            else f"{part.name}, {part.seconds:.1f} s: {part.evidence}".removesuffix(": ")
+        )
         yield printable(f"main cause for {wording.series_label(worst)}: {cause}")
 
 
@@ -151,15 +156,15 @@ def _fault_lines(verdict: Verdict) -> Iterator[str]:
     origin = wording.time_origin(verdict.faults)
     rows = [
         [printable(fault.fault), printable(fault.target)]
-        + [wording.format_offset(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.undone)]
+        + [wording.format_offset(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)]
         for fault in verdict.faults
     ]
     yield from format_table(_FAULT_HEADINGS, rows)
-    yield from (f"{printable(fault.fault)}: {printable(fault.said)}" for fault in verdict.faults if fault.said)
+    yield from (f"{printable(fault.fault)}: {printable(fault.message)}" for fault in verdict.faults if fault.message)
 
 
 def _recovery_lines(verdict: Verdict) -> Iterator[str]:
-    yield from (printable(wording.describe_recovery(recovery)) for recovery in verdict.happened)
+    yield from (printable(wording.describe_recovery(recovery)) for recovery in verdict.recoveries)
     for requirement in wording.list_requirements(verdict):
         if requirement.seconds is None and not requirement.met:
             yield printable(f"not met: {requirement.name}: {requirement.evidence}")
@@ -167,23 +172,13 @@ def _recovery_lines(verdict: Verdict) -> Iterator[str]:
 
 def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
     origin = wording.time_origin(verdict.faults)
-    rows = [
-        list(
-            map(
-                printable,
-                (
-                    wording.series_label(series),
-                    part.name,
-                    wording.format_offset(part.began, origin),
-                    f"{part.seconds:.1f} s",
-                    part.why,
-                ),
-            )
-        )
-        for series in verdict.series
-        if (outage := wording.longest_outage(series)) is not None
-        for part in outage.parts
-    ]
+    rows = []
+    for series in verdict.series:
+        if outage := wording.longest_outage(series):
+            for part in outage.parts:
+                began = wording.format_offset(part.began, origin)
+                cells = (wording.series_label(series), part.name, began, f"{part.seconds:.1f} s", part.evidence)
+                rows.append([printable(cell) for cell in cells])
     if rows:
         yield "breakdown of the longest outages:"
         yield from format_table(("PROBE", "PART", "BEGAN", "TOOK", "EVIDENCE"), rows)

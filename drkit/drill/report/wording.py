@@ -1,4 +1,4 @@
-"""Wording shared by all drill reports: durations, times, requirements and the headline. Pure."""
+"""Wording shared by all drill reports: durations, times, requirements and the headline."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def format_margin(series: ProbeSeries) -> str:
         return "not judged"
     if series.beyond > 0 and series.window is not None and series.longest <= series.window:
         return "ongoing at the end"
-    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"kept by {-series.beyond:.1f} s"
+    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"kept by {abs(series.beyond):.1f} s"
 
 
 def format_latency(series: ProbeSeries, seconds: float) -> str:
@@ -73,7 +73,7 @@ def format_latency(series: ProbeSeries, seconds: float) -> str:
 def format_failures(series: ProbeSeries) -> str:
     """Format the failure count, such as ``71 of 1500``, with any unknown and skipped requests."""
     extras = [f"{series.unknown} unknown"] if series.unknown else []
-    extras += [f"{series.not_asked} skipped"] if series.not_asked else []
+    extras += [f"{series.skipped} skipped"] if series.skipped else []
     return ", ".join([f"{series.failed} of {series.sent}", *extras])
 
 
@@ -102,7 +102,7 @@ def format_offset(at: float | None, origin: float) -> str:
 
 def describe_recovery(recovery: Milestone) -> str:
     """Describe a recovery event: ``main-db-2 promoted 17.9 s after the fault``."""
-    return f"{recovery.who} {recovery.what} {recovery.after:.1f} s after the fault"
+    return f"{recovery.subject} {recovery.kind} {recovery.after:.1f} s after the fault"
 
 
 def format_rows(numbers: Sequence[int]) -> str:
@@ -120,16 +120,17 @@ def format_rows(numbers: Sequence[int]) -> str:
 
 def describe_ledger(ledger: WriteSummary) -> list[str]:
     """Describe the results of a probe's writes as a list of clauses."""
-    committed = f" ({ledger.unknown_done} of them committed)" if ledger.unknown else ""
+    committed = f" ({ledger.unknown_committed} of them committed)" if ledger.unknown else ""
     clauses = [f"{ledger.acknowledged} acknowledged, {ledger.failed} failed, {ledger.unknown} unknown{committed}"]
     lost = "none known to be lost" if ledger.unchecked else "none lost"
     clauses.append(f"{len(ledger.lost)} lost: rows {format_rows(ledger.lost)}" if ledger.lost else lost)
     clauses += [f"{instance} is missing {count}" for instance, count in ledger.missing if count]
-    clauses += (
-        [f"{len(ledger.duplicated)} duplicated: rows {format_rows(ledger.duplicated)}"] if ledger.duplicated else []
-    )
-    clauses += [f"{ledger.strangers} unexpected"] if ledger.strangers else []
-    clauses += [ledger.two_primaries] if ledger.two_primaries else []
+    if ledger.duplicated:
+        clauses.append(f"{len(ledger.duplicated)} duplicated: rows {format_rows(ledger.duplicated)}")
+    if ledger.unexpected:
+        clauses.append(f"{ledger.unexpected} unexpected")
+    if ledger.two_primaries:
+        clauses.append(ledger.two_primaries)
     return [*clauses, *(f"{instance} could not be queried" for instance in ledger.unchecked)]
 
 
@@ -143,12 +144,9 @@ def _summarize_kept(verdict: Verdict) -> str:
     if not judged:
         return "no probe has a window"
     closest = max(judged, key=lambda series: series.beyond or 0.0)
-    outage = longest_outage(closest)
-    summary = (
-        "no outage"
-        if outage is None
-        else f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
-    )
+    summary = "no outage"
+    if outage := longest_outage(closest):
+        summary = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
     return "; ".join((f"every window, {summary}", *_summarize_writes(verdict.ledgers)))
 
 
@@ -235,7 +233,7 @@ def _window_requirement(series: ProbeSeries) -> DrillRequirement:
 
 
 def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
-    observed = [describe_recovery(recovery) for recovery in verdict.happened if recovery.what == kind]
+    observed = [describe_recovery(recovery) for recovery in verdict.recoveries if recovery.kind == kind]
     return DrillRequirement(kind, bool(observed), "; ".join(observed) or "not observed")
 
 
@@ -246,12 +244,8 @@ def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
         NOTHING_LOST,
         intact and bool(verdict.ledgers),
         evidence or "nothing was written",
-        data_lost=_has_lost_writes(verdict.ledgers),
+        data_lost=any(ledger.lost for ledger in verdict.ledgers),
     )
-
-
-def _has_lost_writes(ledgers: tuple[WriteSummary, ...]) -> bool:
-    return any(ledger.lost for ledger in ledgers)
 
 
 def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
@@ -263,8 +257,8 @@ def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
 
 def _patches_requirement(verdict: Verdict) -> DrillRequirement:
     status = verdict.patches
-    if status is None or status.said:
-        return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.said if status else "") or "not recorded")
+    if status is None or status.error:
+        return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.error if status else "") or "not recorded")
     return DrillRequirement(
         PATCHES_KEPT, not status.lost, status.lost or f"{status.before} of {status.declared} present before and after"
     )

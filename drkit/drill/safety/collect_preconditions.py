@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from ipaddress import ip_address, ip_network
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.cluster import lease
 from drkit.cluster.cnpg import synchronous_mode
@@ -97,23 +97,23 @@ def collect_preconditions(  # noqa: PLR0913 - independent keyword-only inputs
     current = lease.read_holder(api)
     limit = drills.backup_limit if drills.backup_limit is not None or lab else BACKUP_LIMIT
     return Preconditions(
-        now,
-        lab,
-        tuple(drills.allow),
-        tuple(assessments),
-        tuple(problems),
-        etcd_members(objects.get(NODE, ())),
-        None if current is not None and current.holder == holder else current,
-        drills.hours,
-        _node_name(drills.watchdog or "", objects.get(NODE, ())),
-        BackupAge() if limit is None else _read_backup_age(read_catalog, configured_sources, limit),
-        tuple(parse_budget(resource, objects.get(POD, ())) for resource in objects.get(BUDGET, ())),
-        tuple(nodes),
-        (*restores, *unfinished_restores(objects)),
-        tuple(unreachable),
-        local_node,
-        tuple(mismatched_servers),
-        asynchronous_clusters(objects.get(CLUSTER, ()), objects.get(POD, ())),
+        now=now,
+        lab=lab,
+        allowed=tuple(drills.allow),
+        assessments=tuple(assessments),
+        problems=tuple(problems),
+        members=etcd_members(objects.get(NODE, ())),
+        lease_holder=None if current is not None and current.holder == holder else current,
+        hours=drills.hours,
+        watchdog=_node_name(drills.watchdog or "", objects.get(NODE, ())),
+        backup=BackupAge() if limit is None else _read_backup_age(read_catalog, configured_sources, limit),
+        budgets=tuple(parse_budget(resource, objects.get(POD, ())) for resource in objects.get(BUDGET, ())),
+        nodes=tuple(nodes),
+        restores=(*restores, *unfinished_restores(objects)),
+        unreachable=tuple(unreachable),
+        local_node=local_node,
+        mismatched_servers=tuple(mismatched_servers),
+        asynchronous=asynchronous_clusters(objects.get(CLUSTER, ()), objects.get(POD, ())),
     )
 
 
@@ -125,17 +125,13 @@ def find_mismatched_servers(
     Raises:
         ProviderFailed: the provider does not respond.
     """
-    addresses_by_node = {
-        fields.name(node): {fields.text(entry, "address") for entry in _addresses(node)} for node in nodes
-    }
+    addresses_by_node = {fields.name(node): _addresses(node) for node in nodes}
     mismatches = []
     for injection, assessment in zip(drill.injections, assessments, strict=True):
         if power is None or assessment.obstacle or not assessment.needs_watchdog:
             continue
-        node_addresses, server_addresses = (
-            addresses_by_node.get(injection.target, set()),
-            power.addresses(injection.target),
-        )
+        node_addresses = addresses_by_node.get(injection.target, set())
+        server_addresses = power.addresses(injection.target)
         if not is_same_machine(node_addresses, server_addresses):
             details = (
                 f"{', '.join(sorted(server_addresses)) or 'none'}, "
@@ -159,8 +155,8 @@ def _in_ranges(text: str, ranges: Iterable[IPv4Network | IPv6Network]) -> bool:
     return any(address in network for network in ranges)
 
 
-def _addresses(node: Object) -> list[Any]:
-    return fields.items(node, "status", "addresses")
+def _addresses(node: Object) -> set[str]:
+    return {fields.text(entry, "address") for entry in fields.items(node, "status", "addresses")}
 
 
 def find_local_node(nodes: Mapping[str, Node], pods: Iterable[Object], pod: str) -> str:
@@ -205,10 +201,7 @@ def asynchronous_clusters(clusters: Iterable[Object], pods: Iterable[Object]) ->
 
 def _node_name(host: str, nodes: Iterable[Object]) -> str:
     """Return the name of the node with this address, or ``host`` if there is none."""
-    for node in nodes:
-        if host in {fields.text(entry, "address") for entry in _addresses(node)}:
-            return fields.name(node)
-    return host
+    return next((fields.name(node) for node in nodes if host in _addresses(node)), host)
 
 
 def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[Object]) -> frozenset[str]:
@@ -257,16 +250,9 @@ def verified_backup_age(catalog: Catalog, limit: float | None, configured_source
     """
     kind_by_source = {source.name: source.kind for point in catalog.points for source in point.summary.sources}
     kinds = set(kind_by_source.values())
-    missing = next(
-        (
-            configured
-            for configured in sorted(configured_sources)
-            if not any(_belongs_to(name, configured) for name in kind_by_source)
-        ),
-        "",
-    )
+    missing = [name for name in configured_sources if not any(_belongs_to(stored, name) for stored in kind_by_source)]
     if missing or not kinds:
-        reason = f"{missing} is not in any recovery point" if kinds else "there is no recovery point"
+        reason = f"{min(missing)} is not in any recovery point" if kinds else "there is no recovery point"
         cause = f": {catalog.problems[0].message}" if catalog.problems else ""
         return BackupAge(error=reason + cause, limit=limit)
     times = []

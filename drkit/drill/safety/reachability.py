@@ -50,6 +50,9 @@ def unreachable_services(
 ) -> tuple[str, ...]:
     """Describe each service that its probes cannot reach, with the likely cause.
 
+    A NetworkPolicy admits pods by label and namespace, and a node has neither. The kube-router in k3s then lets a node
+    reach only its own pods. Without this check, probes would fail before any fault for no visible reason.
+
     Args:
         unaffected_nodes: the nodes to tunnel through, preferred ones first.
         affected_nodes: used instead by probes with ``via: hit``.
@@ -68,13 +71,10 @@ def unreachable_services(
             local_address = tunnels.addresses[probe.name]
             if local_address is None or not _responds(local_address, _hello(probe)):
                 service = probe.options["service"]
-                messages[service] = (
-                    f"{service} is unreachable from {nodes[0].name}, the tunnel node of {probe.name}: "
-                    + _hint(
-                        _ingress_policies(api, objects, service),
-                        _source_blocks(snapshot, [node.name for node in nodes]),
-                    )
-                )
+                blocks = [block for node in nodes for block in _source_blocks(snapshot, node.name)]
+                hint = _hint(_ingress_policies(api, objects, service), blocks)
+                problem = f"{service} is unreachable from {nodes[0].name}, the tunnel node of {probe.name}"
+                messages[service] = f"{problem}: {hint}"
     return tuple(messages.values())
 
 
@@ -125,16 +125,12 @@ def _ingress_policies(api: KubeApi, objects: Objects, service: str) -> list[str]
     )
 
 
-def _source_blocks(snapshot: ClusterSnapshot, names: Sequence[str]) -> list[str]:
-    """Return the source addresses that pods see for these nodes, as ``ipBlock`` CIDRs.
+def _source_blocks(snapshot: ClusterSnapshot, name: str) -> Iterator[str]:
+    """Yield the source addresses that pods see for a node, as ``ipBlock`` CIDRs.
 
     With VXLAN or WireGuard, that is flannel's device, the first address of the node's pod range. With host-gw, it is
     the node's own address.
     """
-    return [block for name in names for block in _node_blocks(snapshot, name)]
-
-
-def _node_blocks(snapshot: ClusterSnapshot, name: str) -> Iterator[str]:
     node = snapshot.node(name)
     if node is not None:
         sources = [ipaddress.ip_network(cidr, strict=False).network_address for cidr in node.pod_ranges]

@@ -8,6 +8,7 @@ that the decision stays on record.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from drkit.common.clock import format_timestamp
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 NOT_ALLOWED, IMPOSSIBLE, BUSY, RESTORING = "not-allowed", "impossible", "busy", "restoring"
 UNHEALTHY, QUORUM, SEVERAL_NODES = "unhealthy", "quorum", "several-nodes"
 BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE = "backup-age", "hours", "no-watchdog", "other-machine"
-PROBE_ROUTE, BUDGET, ASYNCHRONOUS = "probe-way", "disruption-budget", "asynchronous"
+PROBE_ROUTE, BUDGET, ASYNCHRONOUS = "probe-route", "disruption-budget", "asynchronous"
 FORCEABLE = (RESTORING, UNHEALTHY, QUORUM, SEVERAL_NODES, BACKUP_AGE, HOURS, NO_WATCHDOG, OTHER_MACHINE)
 NOT_FORCEABLE = (NOT_ALLOWED, IMPOSSIBLE, BUSY, PROBE_ROUTE)
 ALL = "all"
@@ -45,23 +46,17 @@ _MAX_LISTED = 5
 
 @dataclass(frozen=True)
 class Refusal:
-    """A reason not to run a drill.
-
-    Attributes:
-        name: as accepted by ``--force``.
-        sentence: the message for the user.
-        warns: whether this is only a warning.
-    """
+    """A reason not to run a drill, or a warning about it. ``name`` is the argument for ``--force``."""
 
     name: str
-    sentence: str
-    may_be_forced: bool = True
-    warns: bool = False
+    message: str
+    forceable: bool = True
+    is_warning: bool = False
 
 
 def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Refusal, ...]:
     """Return all reasons to refuse a drill, with warnings last."""
-    reasons = [
+    return (
         *_check_allowed(drill, facts),
         *_check_possible(drill, facts),
         *(
@@ -78,21 +73,20 @@ def find_refusals(drill: Drill, facts: Preconditions) -> tuple[Refusal, ...]:
         *_check_probe_routes(drill, facts),
         *_check_budgets(drill, facts),
         *_check_replication(drill, facts),
-    ]
-    return tuple(reasons)
+    )
 
 
 def blocking_refusals(reasons: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
     """Return the refusals that still block the drill after ``--force``."""
     return tuple(
-        refusal for refusal in reasons if not refusal.warns and not (refusal.may_be_forced and refusal.name in forced)
+        refusal for refusal in reasons if not refusal.is_warning and not (refusal.forceable and refusal.name in forced)
     )
 
 
 def overridden_refusals(reasons: Iterable[Refusal], forced: Collection[str]) -> tuple[Refusal, ...]:
     """Return the refusals that ``--force`` overrides."""
     return tuple(
-        refusal for refusal in reasons if not refusal.warns and refusal.may_be_forced and refusal.name in forced
+        refusal for refusal in reasons if not refusal.is_warning and refusal.forceable and refusal.name in forced
     )
 
 
@@ -111,24 +105,21 @@ def _check_allowed(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
         return
     if drill.lab_only:
         message = f"this cluster is not a lab, and {drill.scenario} is for labs only (lab_only in its file)"
-        yield Refusal(NOT_ALLOWED, message, may_be_forced=False)
+        yield Refusal(NOT_ALLOWED, message, forceable=False)
     elif drill.scenario not in facts.allowed:
-        yield Refusal(
-            NOT_ALLOWED,
-            f"this cluster is not a lab, and {drill.scenario} is not in drills.allow of drkit.yaml",
-            may_be_forced=False,
-        )
+        message = f"this cluster is not a lab, and {drill.scenario} is not in drills.allow of drkit.yaml"
+        yield Refusal(NOT_ALLOWED, message, forceable=False)
 
 
 def _check_possible(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
     for injection, assessment in _faults(drill, facts):
         if assessment.obstacle:
             message = f"{injection.fault} of {injection.target}: {assessment.obstacle}"
-            yield Refusal(IMPOSSIBLE, message, may_be_forced=False)
+            yield Refusal(IMPOSSIBLE, message, forceable=False)
         elif facts.local_node in assessment.affected_nodes and (assessment.powers_off or assessment.disrupts_ssh):
             # drkit would measure its own outage, and a local watchdog would go down too.
             message = f"{injection.fault} of {injection.target}: drkit itself runs there"
-            yield Refusal(IMPOSSIBLE, message, may_be_forced=False)
+            yield Refusal(IMPOSSIBLE, message, forceable=False)
 
 
 def _check_exclusive(facts: Preconditions) -> Iterator[Refusal]:
@@ -137,7 +128,7 @@ def _check_exclusive(facts: Preconditions) -> Iterator[Refusal]:
         message = (
             f"another drkit process is working on this cluster: {facts.lease_holder}; a run takes over if it has died"
         )
-        yield Refusal(BUSY, message, may_be_forced=False)
+        yield Refusal(BUSY, message, forceable=False)
     for restore in facts.restores:
         # The restore may target another cluster. A user who knows that can pass --force.
         yield Refusal(RESTORING, f"a restore is in progress: {restore}")
@@ -155,12 +146,7 @@ def _check_quorum(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
         return
     needed = len(members) // 2 + 1
     for concurrent in _concurrent_faults(drill, facts):
-        affected = {
-            node
-            for injection, assessment in concurrent
-            if injection.fault not in _ETCD_SAFE_FAULTS
-            for node in assessment.affected_nodes
-        }
+        affected = _affected_nodes(concurrent, ignored=_ETCD_SAFE_FAULTS)
         remaining = [member.name for member in members if member.healthy and member.name not in affected]
         lost = sorted(affected & {member.name for member in members})
         if lost and len(remaining) < needed:
@@ -175,14 +161,7 @@ def _check_quorum(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
 def _check_single_node(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
     """Refuse concurrent faults on several nodes. Pod deletions do not count."""
     for concurrent in _concurrent_faults(drill, facts):
-        affected = sorted(
-            {
-                node
-                for injection, assessment in concurrent
-                if injection.fault != DELETE_POD
-                for node in assessment.affected_nodes
-            }
-        )
+        affected = sorted(_affected_nodes(concurrent, ignored={DELETE_POD}))
         if len(affected) > 1:
             yield Refusal(SEVERAL_NODES, f"several nodes would be hit at the same time: {', '.join(affected)}")
             return
@@ -236,8 +215,8 @@ def _check_probe_routes(drill: Drill, facts: Preconditions) -> Iterator[Refusal]
     }
     if tunneled and disrupted and disrupted >= set(facts.nodes):
         message = f"every node would be disrupted: none is left to tunnel {', '.join(tunneled)} through"
-        yield Refusal(PROBE_ROUTE, message, may_be_forced=False)
-    yield from (Refusal(PROBE_ROUTE, problem, may_be_forced=False) for problem in facts.unreachable)
+        yield Refusal(PROBE_ROUTE, message, forceable=False)
+    yield from (Refusal(PROBE_ROUTE, problem, forceable=False) for problem in facts.unreachable)
 
 
 def _check_budgets(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
@@ -251,7 +230,7 @@ def _check_budgets(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
                     BUDGET,
                     f"drain of {injection.target}: the budget {budget.name} allows {budget.allowed} disruptions"
                     f" and covers {on_node} pods on the node: evictions will be delayed or blocked",
-                    warns=True,
+                    is_warning=True,
                 )
 
 
@@ -266,7 +245,7 @@ def _check_replication(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
                 ASYNCHRONOUS,
                 f"{name} acknowledges commits before a replica has them: the last ones may be lost with its primary,"
                 " and the verdict is then data lost (drkit audit: postgres-asynchronous)",
-                warns=True,
+                is_warning=True,
             )
 
 
@@ -274,12 +253,15 @@ def _faults(drill: Drill, facts: Preconditions) -> list[tuple[Injection, FaultAs
     return list(zip(drill.injections, facts.assessments, strict=True))
 
 
+def _affected_nodes(faults: Iterable[tuple[Injection, FaultAssessment]], *, ignored: Collection[str]) -> set[str]:
+    assessments = (assessment for injection, assessment in faults if injection.fault not in ignored)
+    return {node for assessment in assessments for node in assessment.affected_nodes}
+
+
 def _concurrent_faults(drill: Drill, facts: Preconditions) -> list[list[tuple[Injection, FaultAssessment]]]:
     """Return, for the start of each fault, all faults that are active or whose server is still booting."""
     faults = _faults(drill, facts)
-    begins: list[float] = []
-    for injection, _ in faults:
-        begins.append((begins[-1] if begins else 0.0) + injection.after)
+    begins = list(accumulate(injection.after for injection in drill.injections))
     return [
         [
             fault

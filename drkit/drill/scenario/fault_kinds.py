@@ -1,4 +1,4 @@
-"""The fault kinds that a scenario can use, with their options.
+"""The models of a scenario file and its fault kinds. A scenario is independent of any particular cluster.
 
 ``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
 ``drkit.drill.choose_targets`` adds the keys listed in ``FaultKind.discovered``:

@@ -209,12 +209,10 @@ def _deletion_requested_at(deletion_timestamp: str, grace: int) -> str:
 
 
 def _readiness_changed_at(obj: Object) -> str:
-    conditions = (
-        condition
-        for condition in fields.items(obj, "status", "conditions")
-        if fields.text(condition, "type") == "Ready"
-    )
-    return next((fields.text(condition, "lastTransitionTime") for condition in conditions), "")
+    for condition in fields.items(obj, "status", "conditions"):
+        if fields.text(condition, "type") == "Ready":
+            return fields.text(condition, "lastTransitionTime")
+    return ""
 
 
 @dataclass(frozen=True)

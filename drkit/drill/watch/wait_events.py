@@ -43,7 +43,11 @@ _QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
 
 @contextmanager
 def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodDatabase]]) -> Iterator[None]:
-    """Record the waits on these instances, each given with its cluster's name, until the block ends."""
+    """Record what sessions wait for on these PostgreSQL instances, each given with its cluster's name.
+
+    A probe that times out cannot tell a dead server from one whose commits wait for a standby; ``pg_stat_activity``
+    can. The sampler connects as superuser, so it gets a reserved slot when clients have used up the others.
+    """
     stop = threading.Event()
     threads = [
         threading.Thread(target=_Sampler(recorder, cluster, server, stop).run, name=f"waits {server.pod}", daemon=True)

@@ -1,4 +1,4 @@
-"""The cluster watcher of a drill, with a thread per resource, API server and load balancer."""
+"""The threads that watch resources, API servers, the load balancer and PostgreSQL during a drill."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Self
 
 from drkit.cluster.cnpg import ROOT
@@ -29,15 +30,12 @@ _BALANCER = "load balancer"
 POLL_SECONDS = 0.5
 _RETRY_SECONDS = 0.2
 _REFUSED_RETRY_SECONDS = 2.0
-_NOT_FOUND = 404
 _WATCH_REFUSED_STATUSES = frozenset({403, 405})
 
 PING_SECONDS = 0.5
 SILENCE_SECONDS = 2.5
 _MONITOR_SECONDS = 0.1
 _PING_PATH = "/api/v1/namespaces/kube-system"
-_SERVER_ERROR = 500
-"""Statuses from here on mean that the server is unhealthy. Lower ones count as a response."""
 
 
 class ClusterWatcher:
@@ -189,7 +187,7 @@ class ApiServerPool:
             try:
                 server.api.get(_PING_PATH)
             except KubeRefused as error:
-                self._record_ping(server, error.server_message, healthy=error.status < _SERVER_ERROR)
+                self._record_ping(server, error.server_message, healthy=error.status < HTTPStatus.INTERNAL_SERVER_ERROR)
             except DrkitError as error:
                 self._record_ping(server, error.message, healthy=False)
             except KeyboardInterrupt:
@@ -264,7 +262,7 @@ class KindWatcher:
             except KubeExpired:
                 avoided = None
             except KubeRefused as error:
-                if error.status == _NOT_FOUND and not self._views:
+                if error.status == HTTPStatus.NOT_FOUND and not self._views:
                     self._synced.set()  # the cluster has no such kind
                     return
                 self._writer.report_error(self._kind.name, error.message)
@@ -339,15 +337,15 @@ def poll_load_balancer(
         try:
             current = object_changes.target_views(fetch())
         except DrkitError as error:
-            writer.report_error("load balancer", error.message)
+            writer.report_error(_BALANCER, error.message)
         except KeyboardInterrupt:
             return  # drkit is shutting down
         except Exception as error:  # noqa: BLE001 - the drill must continue
-            writer.report_error("load balancer", repr(error))
+            writer.report_error(_BALANCER, repr(error))
         else:
             if synced.is_set():
                 writer.write(diff_views(previous, current), time.monotonic() - known_until)
-            writer.clear_error("load balancer")
+            writer.clear_error(_BALANCER)
             previous, known_until = current, now
             synced.set()
         stopped.wait(max(0.0, interval - (time.monotonic() - now)))

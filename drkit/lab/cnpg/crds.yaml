@@ -1,5 +1,5 @@
-# The part of CloudNativePG's API that drkit's stand-in knows. Unknown fields are kept, so that the objects of a real
-# cluster go in and come out as they are.
+# The part of CloudNativePG's API that drkit's stand-in supports. Unknown fields are preserved, so that the objects of
+# a real cluster survive a round trip unchanged.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

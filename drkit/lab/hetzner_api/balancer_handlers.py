@@ -17,20 +17,13 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.project_state import SimulatedProject
 
 
-Raw = dict[str, Any]
-Body = dict[str, Any]
+Document = dict[str, Any]
 
 
-def create_balancer(project: SimulatedProject, body: Body) -> Raw:
+def create_balancer(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /load_balancers``."""
-    kind = next(
-        (
-            offer
-            for offer in product_catalog.balancer_types(project.injected)
-            if offer["name"] == body.get("load_balancer_type")
-        ),
-        None,
-    )
+    offers = product_catalog.balancer_types(project.injected)
+    kind = next((offer for offer in offers if offer["name"] == body.get("load_balancer_type")), None)
     location = next((offer for offer in product_catalog.locations() if offer["name"] == body.get("location")), None)
     if kind is None or location is None:
         raise invalid_input("load_balancer_type" if kind is None else "location", "is not offered")
@@ -59,7 +52,7 @@ def create_balancer(project: SimulatedProject, body: Body) -> Raw:
     return {"load_balancer": balancer_document(project, resource), "action": action.document()}
 
 
-def _public_net(project: SimulatedProject, resource: Raw, body: Body, address: str) -> Raw:
+def _public_net(project: SimulatedProject, resource: Document, body: Document, address: str) -> Document:
     if ip_id := body.get("public_net", {}).get("ipv4"):
         primary = server_handlers.take_primary_ip(project, resource, ip_id, "load_balancer")
     else:
@@ -71,7 +64,7 @@ def _public_net(project: SimulatedProject, resource: Raw, body: Body, address: s
     }
 
 
-def _parse_service(raw: Mapping[str, Any]) -> Raw:
+def _parse_service(raw: Mapping[str, Any]) -> Document:
     check = dict(raw.get("health_check") or {})
     try:
         haproxy_config.HaproxyCheck(check["interval"], check["timeout"], check["retries"])
@@ -80,13 +73,15 @@ def _parse_service(raw: Mapping[str, Any]) -> Raw:
     return {"proxyprotocol": False, **raw, "health_check": check}
 
 
-def balancer_document(project: SimulatedProject, raw: Raw) -> Raw:
+def balancer_document(project: SimulatedProject, raw: Document) -> Document:
     """Return a load balancer's API document, including the health of its targets."""
     health = project.backend.health(raw["id"])
     return {**raw, "targets": [_with_health(project, raw, target, health) for target in raw["targets"]]}
 
 
-def _with_health(project: SimulatedProject, raw: Raw, target: Raw, health: Mapping[tuple[int, int], bool]) -> Raw:
+def _with_health(
+    project: SimulatedProject, raw: Document, target: Document, health: Mapping[tuple[int, int], bool]
+) -> Document:
     if target["type"] == "label_selector":
         selected = [server for server in project.resources["servers"].values() if is_target(target, server)]
         options = {"use_private_ip": target["use_private_ip"]}
@@ -103,7 +98,7 @@ def _with_health(project: SimulatedProject, raw: Raw, target: Raw, health: Mappi
     return {**target, "server": {"ip": address, **target["server"]}, "health_status": status}
 
 
-def _parse_target(project: SimulatedProject, raw: Raw, body: Mapping[str, Any]) -> Raw:
+def _parse_target(project: SimulatedProject, raw: Document, body: Mapping[str, Any]) -> Document:
     private = bool(body.get("use_private_ip"))
     networks = {attachment["network"] for attachment in raw["private_net"]}
     if private and not networks:
@@ -115,7 +110,7 @@ def _parse_target(project: SimulatedProject, raw: Raw, body: Mapping[str, Any]) 
         if private and not networks & {attachment["network"] for attachment in server["private_net"]}:
             raise ErrorResponse(422, "resolve_cloud_private_targets_error", "the server is not in the same network")
         address = {} if private else _public_target(server, body["server"].get("ip", ""))
-        target: Raw = {"type": "server", "server": {"id": server["id"], **address}, "use_private_ip": private}
+        target: Document = {"type": "server", "server": {"id": server["id"], **address}, "use_private_ip": private}
     elif body["type"] == "label_selector":
         selector = str(body["label_selector"]["selector"])
         target = {"type": "label_selector", "label_selector": {"selector": selector}, "use_private_ip": private}
@@ -128,7 +123,7 @@ def _parse_target(project: SimulatedProject, raw: Raw, body: Mapping[str, Any]) 
     return target
 
 
-def _public_target(server: Raw, address: str) -> Raw:
+def _public_target(server: Document, address: str) -> Document:
     public = server["public_net"]
     if ":" in address:
         if not public["ipv6"] or ipaddress.ip_address(address) not in ipaddress.ip_network(public["ipv6"]["ip"]):
@@ -144,7 +139,7 @@ def _is_same_target(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool
     return all(first.get(key) == second.get(key) for key in keys)
 
 
-def start_balancer_action(project: SimulatedProject, raw: Raw, command: str, body: Body) -> Raw:
+def start_balancer_action(project: SimulatedProject, raw: Document, command: str, body: Document) -> Document:
     """Handle ``POST /load_balancers/{id}/actions/…``."""
     match command:
         case "add_target":
@@ -169,7 +164,7 @@ def start_balancer_action(project: SimulatedProject, raw: Raw, command: str, bod
     return {"action": action.document()}
 
 
-def delete_balancer(project: SimulatedProject, raw: Raw) -> Raw:
+def delete_balancer(project: SimulatedProject, raw: Document) -> Document:
     """Handle ``DELETE /load_balancers/{id}``. Return an action, which ``hcloud`` reads since 2.27."""
 
     def effect() -> None:

@@ -15,6 +15,7 @@ from ruamel.yaml.error import YAMLError
 from drkit.common.errors import DrkitError
 from drkit.lab import containers, extra_nodes, haproxy_config, traffic_routing
 from drkit.lab.container_files import ContainerFile
+from drkit.lab.containers import RUNNING
 from drkit.lab.dnsmasq import LabDnsState
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.hetzner_api import server_handlers
@@ -24,22 +25,21 @@ from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset, create_ssh_key
 from drkit.lab.image_build import ensure_image
 from drkit.lab.image_recipes import read_recipe
-from drkit.lab.lifecycle import RUNNING
 from drkit.lab.local_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, LabFiles
-from drkit.lab.topology import ContainerRole, extra_container
+from drkit.lab.topology import ContainerRole, docker_name, extra_container
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
     from drkit.lab.haproxy_config import HaproxyService
     from drkit.lab.hetzner_api.cloud_backend import BackendServerSpec
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.hetzner_api.project_state import SimulatedAction, SimulatedProject
+    from drkit.lab.hetzner_api.project_state import SimulatedProject
     from drkit.lab.topology import LabTopology
 
 
@@ -103,7 +103,7 @@ class ContainerBackend:
     def rename(self, server_id: int, name: str) -> None:
         with _translate_docker_errors():
             container = self._container(server_id)
-            renamed = extra_container(self._lab, ContainerRole.SERVER, name, "", "", {}).name
+            renamed = docker_name(self._lab.spec.name, name)
             container.rename(renamed)
             self._names[server_id] = renamed
 
@@ -158,7 +158,7 @@ class ContainerBackend:
             dns = self._engine.containers.get(self._lab.first(ContainerRole.DNS).name)
             traffic_routing.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
 
-    def _container(self, resource_id: int) -> docker.models.containers.Container:
+    def _container(self, resource_id: int) -> Container:
         return self._engine.containers.get(self._names[resource_id])
 
     def _extra_node(self, spec: BackendServerSpec) -> extra_nodes.ExtraNode:
@@ -171,7 +171,7 @@ class ContainerBackend:
             host_key=parse_host_key(spec.user_data),
         )
 
-    def _ensure_balancer(self, balancer_id: int, address: str) -> docker.models.containers.Container:
+    def _ensure_balancer(self, balancer_id: int, address: str) -> Container:
         default = self._lab.first(ContainerRole.BALANCER)
         if balancer_id not in self._names:
             self._names[balancer_id] = (
@@ -306,7 +306,7 @@ def _import_balancer(
             "proxyprotocol": service.proxy,
             "health_check": {
                 "protocol": "tcp",
-                "port": service.checked or service.destination,
+                "port": service.check_port or service.destination,
                 **asdict(service.check),
             },
         }
@@ -345,6 +345,6 @@ def _wait_for_actions(project: SimulatedProject) -> None:
             return all(action.status != "running" for action in project.actions.values())
 
     containers.wait_until("cannot import the lab into the API stand-in", done, _IMPORT_SECONDS)
-    failed: list[SimulatedAction] = [action for action in project.actions.values() if action.status == "error"]
+    failed = [action for action in project.actions.values() if action.status == "error"]
     if failed:
         raise DrkitError(f"cannot import the lab into the API stand-in: {failed[0].command}: {failed[0].error}")

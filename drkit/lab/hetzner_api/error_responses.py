@@ -5,10 +5,7 @@ from __future__ import annotations
 import re
 import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Any
 
 
 class ErrorResponse(Exception):
@@ -59,9 +56,9 @@ class RequestFault:
         status: the HTTP status to respond with.
         code: Hetzner's error code, or empty to imitate a proxy's response.
         after: whether to execute the request before failing.
-        cut: whether to close the connection without a response.
+        disconnect: whether to close the connection without a response.
         delay: seconds to wait first.
-        passes: the number of matching requests to let through first.
+        skip: the number of matching requests to let through first.
     """
 
     path: str
@@ -70,24 +67,24 @@ class RequestFault:
     status: int = 0
     code: str = ""
     after: bool = False
-    cut: bool = False
+    disconnect: bool = False
     delay: float = 0.0
-    passes: int = 0
+    skip: int = 0
     message: str = ""
 
     def consume(self, method: str, path: str) -> bool:
         """Count a request, and return whether the fault applies to it."""
         if self.times <= 0 or (self.method and self.method != method) or not re.fullmatch(self.path, path):
             return False
-        if self.passes > 0:
-            self.passes -= 1
+        if self.skip > 0:
+            self.skip -= 1
             return False
         self.times -= 1
         return True
 
     def trigger(self) -> None:
         """Raise the configured ``DropConnection`` or ``ErrorResponse``, if any."""
-        if self.cut:
+        if self.disconnect:
             raise DropConnection
         if self.status:
             raise ErrorResponse(self.status, self.code, self.message or f"injected error: {self.code or self.status}")
@@ -121,28 +118,6 @@ class InjectedErrors:
     failing: list[FailedAction] = field(default_factory=list)
     removals: dict[str, str] = field(default_factory=dict)
     date: str = "2026-12-01"
-
-    def configure(self, document: Mapping[str, Any]) -> None:
-        """Set attributes from a JSON document, with ``sold_out`` in the form ``[["cax11", "nbg1"]]``.
-
-        Raises:
-            ErrorResponse: the document is invalid.
-        """
-        try:
-            self.date = str(document.get("date", self.date))
-            self.removals = dict(document.get("removals", self.removals))
-            if "seconds" in document:
-                self.seconds = float(document["seconds"])
-            if "sold_out" in document:
-                self.sold_out = {(str(kind), str(location)) for kind, location in document["sold_out"]}
-            if "limits" in document:
-                self.limits = {str(name): int(limit) for name, limit in document["limits"].items()}
-            if "faults" in document:
-                self.faults = [RequestFault(**entry) for entry in document["faults"]]
-            if "failing" in document:
-                self.failing = [FailedAction(**entry) for entry in document["failing"]]
-        except (TypeError, ValueError, AttributeError) as error:
-            raise ErrorResponse(422, "invalid_input", str(error)) from error
 
     def before_request(self, method: str, path: str) -> RequestFault | None:
         """Trigger the faults for a request. Return a fault that the caller must trigger after executing it."""

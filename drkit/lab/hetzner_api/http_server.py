@@ -42,13 +42,11 @@ if TYPE_CHECKING:
 
 BANNER = "drkit-lab-stand-in-for-hetzner-cloud"
 HEADER = "X-Drkit-Stand-In"
-INJECTION_PATH = "/stand-in/trouble"
-"""Accepts an authenticated ``PUT`` with a JSON document for ``InjectedErrors.configure``."""
 _VERSION = "/v1"
 _MAX_BODY_BYTES = 1024 * 1024
 
-Raw = dict[str, Any]
-Response = tuple[int, Raw | None]
+Document = dict[str, Any]
+Response = tuple[int, Document | None]
 
 _CATALOG_COLLECTIONS = ("locations", "server_types", "images", "load_balancer_types")
 WELCOME = "a stand-in for the Hetzner Cloud API, run by drkit lab and not affiliated with Hetzner"
@@ -104,18 +102,6 @@ class _Handler(BaseHTTPRequestHandler):
     def version_string(self) -> str:
         return BANNER
 
-    def do_GET(self) -> None:
-        self._serve()
-
-    def do_POST(self) -> None:
-        self._serve()
-
-    def do_PUT(self) -> None:
-        self._serve()
-
-    def do_DELETE(self) -> None:
-        self._serve()
-
     def _serve(self) -> None:
         try:
             status, document = self._dispatch()
@@ -134,6 +120,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    do_GET = do_POST = do_PUT = do_DELETE = _serve  # noqa: N815 - http.server's names
+
     def _dispatch(self) -> Response:
         document = self._body()
         parts = urlsplit(self.path)
@@ -143,10 +131,6 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.headers["Authorization"] != f"Bearer {self.server.token}":
             raise ErrorResponse(401, "unauthorized", "unable to authenticate")
         project = self.server.project
-        if parts.path == INJECTION_PATH and self.command == "PUT":
-            with project.lock:
-                project.injected.configure(document)
-            return 200, {"stand_in": WELCOME}
         path = parts.path.removeprefix(_VERSION)
         self.server.requests.append((self.command, path))
         fault = project.injected.before_request(self.command, path)
@@ -177,7 +161,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def handle_request(
-    project: SimulatedProject, method: str, path: str, query: Mapping[str, list[str]], body: Raw
+    project: SimulatedProject, method: str, path: str, query: Mapping[str, list[str]], body: Document
 ) -> Response:
     """Execute a request for a path below ``/v1``. The caller must hold the project's lock.
 
@@ -195,7 +179,7 @@ def handle_request(
 
 
 def _route(
-    project: SimulatedProject, method: str, parts: list[str], query: Mapping[str, list[str]], body: Raw
+    project: SimulatedProject, method: str, parts: list[str], query: Mapping[str, list[str]], body: Document
 ) -> Response:
     match (method, *parts):
         case ("GET",):
@@ -217,19 +201,19 @@ def _route(
             raise not_found("/".join(parts))
 
 
-def _list(key: str, items: Iterable[Raw], query: Mapping[str, list[str]]) -> Raw:
+def _list(key: str, items: Iterable[Document], query: Mapping[str, list[str]]) -> Document:
     page, meta = paginate(items, query)
     return {key: page, "meta": meta}
 
 
-def _get_by_id(collection: str, resource_id: str, items: Iterable[Raw]) -> Raw:
+def _get_by_id(collection: str, resource_id: str, items: Iterable[Document]) -> Document:
     for item in items:
         if str(item["id"]) == resource_id:
             return {collection.removesuffix("s"): item}
     raise not_found(f"{collection} {resource_id}")
 
 
-def _catalog_items(project: SimulatedProject, collection: str) -> list[Raw]:
+def _catalog_items(project: SimulatedProject, collection: str) -> list[Document]:
     match collection:
         case "locations":
             return product_catalog.locations()
@@ -241,12 +225,17 @@ def _catalog_items(project: SimulatedProject, collection: str) -> list[Raw]:
             return product_catalog.balancer_types(project.injected)
 
 
-def _actions(project: SimulatedProject) -> list[Raw]:
+def _actions(project: SimulatedProject) -> list[Document]:
     return [action.document() for action in project.actions.values()]
 
 
 def _route_collection(
-    project: SimulatedProject, method: str, collection: str, rest: list[str], query: Mapping[str, list[str]], body: Raw
+    project: SimulatedProject,
+    method: str,
+    collection: str,
+    rest: list[str],
+    query: Mapping[str, list[str]],
+    body: Document,
 ) -> Response:
     if rest:
         return _route_resource(
@@ -262,10 +251,10 @@ def _route_resource(
     project: SimulatedProject,
     method: str,
     collection: str,
-    raw: Raw,
+    raw: Document,
     rest: list[str],
     query: Mapping[str, list[str]],
-    body: Raw,
+    body: Document,
 ) -> Response:
     key = COLLECTIONS[collection]
     match (method, *rest):
@@ -287,13 +276,13 @@ def _route_resource(
             raise ErrorResponse(405, "method_not_allowed", f"{method} is not allowed")
 
 
-def _document(project: SimulatedProject, collection: str, raw: Raw) -> Raw:
+def _document(project: SimulatedProject, collection: str, raw: Document) -> Document:
     if collection == "volumes":
         return volume_document(project, raw)
     return balancer_document(project, raw) if collection == "load_balancers" else raw
 
 
-def _create(project: SimulatedProject, collection: str, body: Raw) -> Raw:
+def _create(project: SimulatedProject, collection: str, body: Document) -> Document:
     match collection:
         case "servers":
             return server_handlers.create_server(project, body)
@@ -306,7 +295,7 @@ def _create(project: SimulatedProject, collection: str, body: Raw) -> Raw:
             }
         case _ if collection in CREATE_HANDLERS:
             resource = CREATE_HANDLERS[collection](project, body)
-            response: Raw = {COLLECTIONS[collection]: resource}
+            response: Document = {COLLECTIONS[collection]: resource}
             if collection == "firewalls":
                 response["actions"] = [
                     project.start_action("set_firewall_rules", ("firewall", resource["id"])).document()
@@ -318,18 +307,18 @@ def _create(project: SimulatedProject, collection: str, body: Raw) -> Raw:
             raise ErrorResponse(404, "not_found", f"this stand-in cannot create {collection}")
 
 
-def _update(project: SimulatedProject, collection: str, raw: Raw, body: Raw) -> Raw:
+def _update(project: SimulatedProject, collection: str, raw: Document, body: Document) -> Document:
     labels = validate_labels(body["labels"]) if body.get("labels") is not None else raw["labels"]
     name = str(body.get("name") or raw["name"])
     if name != raw["name"]:
         project.check_name(collection, name, raw["id"])
         if collection == "servers":
-            server_handlers.rename_server(project, raw, name)
+            project.backend.rename(raw["id"], name)
     raw.update(name=name, labels=labels)
     return raw
 
 
-def _delete(project: SimulatedProject, collection: str, raw: Raw) -> Response:
+def _delete(project: SimulatedProject, collection: str, raw: Document) -> Response:
     match collection:
         case "servers":
             return 200, server_handlers.delete_server(project, raw)
@@ -340,10 +329,10 @@ def _delete(project: SimulatedProject, collection: str, raw: Raw) -> Response:
     return 204, None
 
 
-def _start_action(project: SimulatedProject, collection: str, raw: Raw, command: str, body: Raw) -> Raw:
+def _start_action(project: SimulatedProject, collection: str, raw: Document, command: str, body: Document) -> Document:
     match (collection, command):
         case ("servers", "poweron" | "poweroff" | "reset"):
-            return server_handlers.start_power_action(project, raw, command, body)
+            return server_handlers.start_power_action(project, raw, command)
         case ("load_balancers", _):
             return start_balancer_action(project, raw, command, body)
         case ("primary_ips", "assign" | "unassign"):
@@ -357,7 +346,12 @@ def _start_action(project: SimulatedProject, collection: str, raw: Raw, command:
 
 
 def _route_rrsets(
-    project: SimulatedProject, method: str, zone: Raw, rest: list[str], query: Mapping[str, list[str]], body: Raw
+    project: SimulatedProject,
+    method: str,
+    zone: Document,
+    rest: list[str],
+    query: Mapping[str, list[str]],
+    body: Document,
 ) -> Response:
     if zone["mode"] != "primary":
         raise ErrorResponse(422, "incorrect_zone_mode", "the zone is not in primary mode")

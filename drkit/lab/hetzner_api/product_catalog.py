@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.error_responses import InjectedErrors
 
 
-Raw = dict[str, Any]
+Document = dict[str, Any]
 
 ZONES = {"nbg1": "eu-central", "fsn1": "eu-central", "hel1": "eu-central", "ash": "us-east"}
 _CITIES = {"nbg1": "Nuremberg", "fsn1": "Falkenstein", "hel1": "Helsinki", "ash": "Ashburn, VA"}
@@ -32,7 +32,7 @@ _IMAGES = ("debian-12", "debian-13", "ubuntu-24.04", DEPRECATED_IMAGE)
 _ARCHITECTURES = ("x86", "arm")
 
 
-def locations() -> list[Raw]:
+def locations() -> list[Document]:
     """Return all locations."""
     return [
         {
@@ -49,7 +49,7 @@ def locations() -> list[Raw]:
     ]
 
 
-def server_types(injected: InjectedErrors) -> list[Raw]:
+def server_types(injected: InjectedErrors) -> list[Document]:
     """Return all server types, including those that are sold out or retired."""
     return [
         {
@@ -75,25 +75,25 @@ def server_types(injected: InjectedErrors) -> list[Raw]:
     ]
 
 
-def _offer(name: str, location: str, injected: InjectedErrors) -> Raw:
+def _offer(name: str, location: str, injected: InjectedErrors) -> Document:
     retired = _RETIRED_IN_EUROPE.get(name) if ZONES[location] == "eu-central" else None
     offer = {"name": location, "deprecation": _deprecation(injected.removals.get(name, retired))}
     available = (name, location) not in injected.sold_out and not is_retired(offer)
     return {**offer, "available": available, "recommended": available}
 
 
-def _deprecation(removal: str | None) -> Raw | None:
+def _deprecation(removal: str | None) -> Document | None:
     if removal is None:
         return None
     return {"announced": format_timestamp(parse_timestamp(removal) - timedelta(days=90)), "unavailable_after": removal}
 
 
-def is_retired(offer: Raw) -> bool:
+def is_retired(offer: Document) -> bool:
     """Return whether the announced removal of a type or image is in the past."""
     return bool(offer["deprecation"]) and parse_timestamp(offer["deprecation"]["unavailable_after"]) < datetime.now(UTC)
 
 
-def _price(location: str) -> Raw:
+def _price(location: str) -> Document:
     price = {"net": "0.0000", "gross": "0.0000"}
     return {
         "location": location,
@@ -104,7 +104,7 @@ def _price(location: str) -> Raw:
     }
 
 
-def balancer_types(injected: InjectedErrors) -> list[Raw]:
+def balancer_types(injected: InjectedErrors) -> list[Document]:
     """Return all load balancer types."""
     return [
         {
@@ -122,7 +122,7 @@ def balancer_types(injected: InjectedErrors) -> list[Raw]:
     ]
 
 
-def images(injected: InjectedErrors) -> list[Raw]:
+def images(injected: InjectedErrors) -> list[Document]:
     """Return all images, once for each architecture."""
     removals = {DEPRECATED_IMAGE: f"{datetime.now(UTC).year + 2}-01-01T00:00:00Z", **injected.removals}
     variants = [(name, architecture) for name in _IMAGES for architecture in _ARCHITECTURES]

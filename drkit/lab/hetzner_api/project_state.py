@@ -1,4 +1,4 @@
-"""The state of a simulated project: its resources, running actions, and queries over them."""
+"""A simulated project: its resources, its running actions, and the protocol of the backend behind them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from drkit.lab.hetzner_api.error_responses import (
     not_found,
     not_unique,
 )
-from drkit.providers.hetzner import project
+from drkit.providers.hetzner.project import selector_matches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.cloud_backend import CloudBackend, ReservedAddresses
 
 
-Raw = dict[str, Any]
+Document = dict[str, Any]
 ResourceRef = tuple[str, int]
 """The type and ID of a resource that an action affects."""
 
@@ -70,10 +70,10 @@ class SimulatedAction:
     injected_error: str = ""
     future: Future[None] | None = None
     status: str = "running"
-    error: Raw | None = None
+    error: Document | None = None
     started: str = field(default_factory=lambda: format_timestamp(datetime.now(UTC)))
 
-    def document(self) -> Raw:
+    def document(self) -> Document:
         return {
             "id": self.id,
             "command": self.command,
@@ -93,12 +93,12 @@ class SimulatedProject:
         self.backend = backend
         self.injected = InjectedErrors()
         self.lock = threading.RLock()
-        self.resources: dict[str, dict[int, Raw]] = {collection: {} for collection in COLLECTIONS}
-        self.rrsets: dict[int, dict[str, Raw]] = defaultdict(dict)
+        self.resources: dict[str, dict[int, Document]] = {collection: {} for collection in COLLECTIONS}
+        self.rrsets: dict[int, dict[str, Document]] = defaultdict(dict)
         """The record sets of each zone, by ``name/type``."""
-        self.snapshots: dict[int, dict[int, Raw]] = defaultdict(dict)
+        self.snapshots: dict[int, dict[int, Document]] = defaultdict(dict)
         """The snapshots of each Storage Box."""
-        self.subaccounts: dict[int, dict[int, Raw]] = defaultdict(dict)
+        self.subaccounts: dict[int, dict[int, Document]] = defaultdict(dict)
         self.passwords: dict[str, str] = {}
         """The password of each sub-account, by user name."""
         self.actions: dict[int, SimulatedAction] = {}
@@ -121,14 +121,14 @@ class SimulatedProject:
     def next_id(self) -> int:
         return next(self._ids)
 
-    def get_resource(self, collection: str, resource_id: int) -> Raw:
+    def get_resource(self, collection: str, resource_id: int) -> Document:
         """Return a resource, or respond with 404."""
         try:
             return self.resources[collection][resource_id]
         except KeyError:
             raise not_found(f"{COLLECTIONS[collection]} with ID {resource_id}") from None
 
-    def add(self, collection: str, body: Mapping[str, Any], **fields: Any) -> Raw:
+    def add(self, collection: str, body: Mapping[str, Any], **fields: Any) -> Document:
         """Add a resource with the name and labels in ``body`` and any additional fields.
 
         Raises:
@@ -223,11 +223,11 @@ class SimulatedProject:
     def _sync_backend(self) -> None:
         if self.sync_paused:
             return
-        for raw in self.resources["load_balancers"].values():
-            services = [_haproxy_service(service) for service in raw["services"]]
-            targets = dict(self.target_addresses(raw))
-            arguments = (raw["id"], self.reserved_addresses[raw["id"]].public, services, targets)
-            self._sync_if_changed(raw["id"], arguments, self.backend.configure_balancer)
+        for balancer in self.resources["load_balancers"].values():
+            services = [_haproxy_service(service) for service in balancer["services"]]
+            targets = dict(self.target_addresses(balancer))
+            arguments = (balancer["id"], self.reserved_addresses[balancer["id"]].public, services, targets)
+            self._sync_if_changed(balancer["id"], arguments, self.backend.configure_balancer)
         names: dict[str, list[str]] = {}
         for zone in self.resources["zones"].values():
             for rrset in self.rrsets[zone["id"]].values():
@@ -249,8 +249,8 @@ class SimulatedProject:
                 self._synced.pop(key, None)
                 self.sync_errors.append(f"{key}: {error}")
 
-    def target_addresses(self, raw: Raw) -> Iterator[tuple[int, str]]:
-        """Yield id and address of each server that a load balancer can send traffic to."""
+    def target_addresses(self, raw: Document) -> Iterator[tuple[int, str]]:
+        """Yield the ID and address of each server that a load balancer can send traffic to."""
         for target, server in itertools.product(raw["targets"], self.resources["servers"].values()):
             if not is_target(target, server):
                 continue
@@ -272,11 +272,11 @@ def _haproxy_service(raw: Mapping[str, Any]) -> haproxy_config.HaproxyService:
     )
 
 
-def is_target(target: Mapping[str, Any], server: Raw) -> bool:
+def is_target(target: Mapping[str, Any], server: Document) -> bool:
     """Return whether a load balancer target selects a server."""
     if target["type"] == "server":
         return bool(target["server"]["id"] == server["id"])
-    return target["type"] == "label_selector" and project.selector_matches(
+    return target["type"] == "label_selector" and selector_matches(
         target["label_selector"]["selector"], server["labels"]
     )
 
@@ -291,7 +291,7 @@ def validate_labels(labels: Any) -> dict[str, str]:
     return dict(labels)
 
 
-def paginate(resources: Iterable[Raw], query: Mapping[str, list[str]]) -> tuple[list[Raw], Raw]:
+def paginate(resources: Iterable[Document], query: Mapping[str, list[str]]) -> tuple[list[Document], Document]:
     """Return the requested page of the resources that match a query, and the response's ``meta``.
 
     Raises:
@@ -316,10 +316,10 @@ def paginate(resources: Iterable[Raw], query: Mapping[str, list[str]]) -> tuple[
     return selected[(page - 1) * size : page * size], {"pagination": meta}
 
 
-def matches_query(resource: Raw, query: Mapping[str, list[str]]) -> bool:
+def matches_query(resource: Document, query: Mapping[str, list[str]]) -> bool:
     """Return whether the filters of a query select a resource."""
     for name in ("name", "status", "type", "architecture", "mode", "username"):
         if name in query and resource.get(name) not in query[name]:
             return False
     selector = query.get("label_selector", [""])[0]
-    return project.selector_matches(selector, resource.get("labels") or {})
+    return selector_matches(selector, resource.get("labels") or {})

@@ -1,4 +1,4 @@
-"""Request handlers for networks, firewalls, SSH keys, placement groups, volumes, floating IPs and DNS."""
+"""Request handlers for networks, load balancers, DNS, and the other resources that surround servers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.project_state import SimulatedProject
 
 
-Raw = dict[str, Any]
-Body = dict[str, Any]
+Document = dict[str, Any]
 _SUBNET_TYPE_SERVER_REMOVED, _VOLUME_SERVER_REMOVED = "2027-04-15", "2027-10-27"
 _MIN_TTL = 60
 ZONE_TTL = 3600
 
 
-def create_network(project: SimulatedProject, body: Body) -> Raw:
+def create_network(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /networks``."""
     try:
         ip_range = ipaddress.ip_network(body.get("ip_range") or "")
@@ -45,7 +44,7 @@ def create_network(project: SimulatedProject, body: Body) -> Raw:
     )
 
 
-def _parse_subnet(raw: Raw, ip_range: ipaddress.IPv4Network | ipaddress.IPv6Network) -> Raw:
+def _parse_subnet(raw: Document, ip_range: ipaddress.IPv4Network | ipaddress.IPv6Network) -> Document:
     subnet = ipaddress.ip_network(raw["ip_range"])
     if not (isinstance(subnet, ipaddress.IPv4Network) and isinstance(ip_range, ipaddress.IPv4Network)):
         raise ValueError(f"{subnet} is not an IPv4 network")  # noqa: TRY004 - invalid request data
@@ -54,7 +53,7 @@ def _parse_subnet(raw: Raw, ip_range: ipaddress.IPv4Network | ipaddress.IPv6Netw
     return {**raw, "gateway": str(ip_range[1]), "vswitch_id": None}
 
 
-def create_firewall(project: SimulatedProject, body: Body) -> Raw:
+def create_firewall(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /firewalls``."""
     rules = [
         {"description": None, "port": None, "source_ips": [], "destination_ips": [], **rule}
@@ -68,7 +67,7 @@ def create_firewall(project: SimulatedProject, body: Body) -> Raw:
     return resource
 
 
-def create_ssh_key(project: SimulatedProject, body: Body) -> Raw:
+def create_ssh_key(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /ssh_keys``."""
     key = str(body.get("public_key") or "")
     try:
@@ -82,12 +81,12 @@ def create_ssh_key(project: SimulatedProject, body: Body) -> Raw:
     return project.add("ssh_keys", body, public_key=key, fingerprint=fingerprint)
 
 
-def create_placement_group(project: SimulatedProject, body: Body) -> Raw:
+def create_placement_group(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /placement_groups``."""
     return project.add("placement_groups", body, type=body.get("type") or "spread", servers=[])
 
 
-def create_floating_ip(project: SimulatedProject, body: Body) -> Raw:
+def create_floating_ip(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /floating_ips``."""
     address = project.backend.reserve(str(body.get("name") or "")).public
     return project.add(
@@ -103,7 +102,7 @@ def create_floating_ip(project: SimulatedProject, body: Body) -> Raw:
     )
 
 
-def volume_document(project: SimulatedProject, volume: Raw) -> Raw:
+def volume_document(project: SimulatedProject, volume: Document) -> Document:
     """Return a volume as the API shows it."""
     document = {
         "location": product_catalog.locations()[0],
@@ -119,7 +118,7 @@ def volume_document(project: SimulatedProject, volume: Raw) -> Raw:
     return document
 
 
-def start_volume_action(project: SimulatedProject, volume: Raw, command: str, body: Body) -> Raw:
+def start_volume_action(project: SimulatedProject, volume: Document, command: str, body: Document) -> Document:
     """Handle ``POST /volumes/{id}/actions/attach`` and ``detach``."""
     if command == "attach" and volume["server"] is not None:
         raise ErrorResponse(422, "volume_already_attached", "the volume is attached to a server")
@@ -128,14 +127,11 @@ def start_volume_action(project: SimulatedProject, volume: Raw, command: str, bo
         by_assignee = "assignee" in body or project.injected.date >= _VOLUME_SERVER_REMOVED
         server = project.get_resource("servers", int(body["assignee"]["id"] if by_assignee else body["server"]))["id"]
     resource = ("volume", volume["id"])
-    return {
-        "action": project.start_action(
-            f"{command}_volume", resource, effect=lambda: volume.update(server=server)
-        ).document()
-    }
+    action = project.start_action(f"{command}_volume", resource, effect=lambda: volume.update(server=server))
+    return {"action": action.document()}
 
 
-CREATE_HANDLERS: dict[str, Callable[[SimulatedProject, Body], Raw]] = {
+CREATE_HANDLERS: dict[str, Callable[[SimulatedProject, Document], Document]] = {
     "networks": create_network,
     "firewalls": create_firewall,
     "ssh_keys": create_ssh_key,
@@ -144,7 +140,7 @@ CREATE_HANDLERS: dict[str, Callable[[SimulatedProject, Body], Raw]] = {
 }
 
 
-def delete_resource(project: SimulatedProject, collection: str, raw: Raw) -> None:
+def delete_resource(project: SimulatedProject, collection: str, raw: Document) -> None:
     """Handle ``DELETE /<collection>/{id}``."""
     if collection == "firewalls" and raw["applied_to"]:
         raise ErrorResponse(422, "resource_in_use", "the firewall is still applied to a resource")
@@ -158,7 +154,7 @@ def delete_resource(project: SimulatedProject, collection: str, raw: Raw) -> Non
     del project.resources[collection][raw["id"]]
 
 
-def add_zone(project: SimulatedProject, name: str, *, mode: str = "primary") -> Raw:
+def add_zone(project: SimulatedProject, name: str, *, mode: str = "primary") -> Document:
     """Add an empty DNS zone."""
     return project.add(
         "zones",
@@ -178,7 +174,7 @@ def add_zone(project: SimulatedProject, name: str, *, mode: str = "primary") -> 
     )
 
 
-def get_zone(project: SimulatedProject, id_or_name: str) -> Raw:
+def get_zone(project: SimulatedProject, id_or_name: str) -> Document:
     """Return a zone by ID or name, or respond with 404."""
     for zone in project.resources["zones"].values():
         if id_or_name in (str(zone["id"]), zone["name"]):
@@ -186,7 +182,7 @@ def get_zone(project: SimulatedProject, id_or_name: str) -> Raw:
     raise not_found("zone")
 
 
-def get_rrset(project: SimulatedProject, zone: Raw, name: str, kind: str) -> Raw:
+def get_rrset(project: SimulatedProject, zone: Document, name: str, kind: str) -> Document:
     """Return a record set, or respond with 404."""
     try:
         return project.rrsets[zone["id"]][f"{name}/{kind}"]
@@ -194,7 +190,7 @@ def get_rrset(project: SimulatedProject, zone: Raw, name: str, kind: str) -> Raw
         raise not_found("rrset") from None
 
 
-def create_rrset(project: SimulatedProject, zone: Raw, body: Body) -> Raw:
+def create_rrset(project: SimulatedProject, zone: Document, body: Document) -> Document:
     """Handle ``POST /zones/{id}/rrsets``."""
     name, kind = str(body.get("name") or ""), str(body.get("type") or "")
     if not name or name.endswith((".", zone["name"])) or name != name.lower():
@@ -216,7 +212,7 @@ def create_rrset(project: SimulatedProject, zone: Raw, body: Body) -> Raw:
     return {"rrset": rrset, "action": action.document()}
 
 
-def _parse_records(records: Iterable[Any]) -> list[Raw]:
+def _parse_records(records: Iterable[Any]) -> list[Document]:
     parsed = [{"value": str(record["value"]), "comment": record.get("comment", "")} for record in records]
     values = [record["value"] for record in parsed]
     if not values or len(set(values)) != len(values):
@@ -230,11 +226,13 @@ def _parse_ttl(ttl: Any) -> int | None:
     return None if ttl is None else int(ttl)
 
 
-def start_rrset_action(project: SimulatedProject, zone: Raw, rrset: Raw, command: str, body: Body) -> Raw:
+def start_rrset_action(
+    project: SimulatedProject, zone: Document, rrset: Document, command: str, body: Document
+) -> Document:
     """Handle ``POST /zones/{id}/rrsets/{name}/{type}/actions/…``."""
     match command:
         case "set_records":
-            changed: Raw = {"records": _parse_records(body.get("records") or ())}
+            changed: Document = {"records": _parse_records(body.get("records") or ())}
         case "change_ttl":
             changed = {"ttl": _parse_ttl(body.get("ttl"))}
         case _:
@@ -243,7 +241,7 @@ def start_rrset_action(project: SimulatedProject, zone: Raw, rrset: Raw, command
     return {"action": action.document()}
 
 
-def delete_rrset(project: SimulatedProject, zone: Raw, rrset: Raw) -> Raw:
+def delete_rrset(project: SimulatedProject, zone: Document, rrset: Document) -> Document:
     """Handle ``DELETE /zones/{id}/rrsets/{name}/{type}``."""
 
     def effect() -> None:

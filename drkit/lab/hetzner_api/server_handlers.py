@@ -15,14 +15,13 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.project_state import SimulatedProject
 
 
-Raw = dict[str, Any]
-Body = dict[str, Any]
+Document = dict[str, Any]
 _MAX_USER_DATA_BYTES = 32 * 1024
 _MAX_PLACEMENT_GROUP_SIZE = 10
 _POWER_ACTIONS = {"poweron": "start_server", "poweroff": "stop_server", "reset": "reset_server"}
 
 
-def create_server(project: SimulatedProject, body: Body) -> Raw:
+def create_server(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /servers``."""
     server_type = _find_by_name_or_id(product_catalog.server_types(project.injected), body, "server_type")
     # The API chooses a location if the request has none.
@@ -72,10 +71,10 @@ def create_server(project: SimulatedProject, body: Body) -> Raw:
         server["id"], server["name"], addresses, tuple(key["public_key"] for key in keys), user_data, server["labels"]
     )
     actions = _start_creation(project, server, spec, start=bool(body.get("start_after_create", True)))
-    return {"server": server, "root_password": None if keys else "by-order-none", **actions}
+    return {"server": server, "root_password": None if keys else "unused-by-the-stand-in", **actions}
 
 
-def _check_placement(project: SimulatedProject, server_type: Raw, location: str, group: int | None) -> None:
+def _check_placement(project: SimulatedProject, server_type: Document, location: str, group: int | None) -> None:
     offer = next((offer for offer in server_type["locations"] if offer["name"] == location), None)
     if offer is None or product_catalog.is_retired(offer):
         raise ErrorResponse(422, "invalid_input", "unsupported location for server type")
@@ -88,7 +87,7 @@ def _check_placement(project: SimulatedProject, server_type: Raw, location: str,
         raise ErrorResponse(422, "placement_group_member_limit_reached", "the placement group has too many members")
 
 
-def _start_creation(project: SimulatedProject, server: Raw, spec: BackendServerSpec, *, start: bool) -> Raw:
+def _start_creation(project: SimulatedProject, server: Document, spec: BackendServerSpec, *, start: bool) -> Document:
     resource = ("server", server["id"])
 
     def on_created() -> None:
@@ -113,7 +112,7 @@ def _start_creation(project: SimulatedProject, server: Raw, spec: BackendServerS
     return {"action": create_action.document(), "next_actions": next_actions}
 
 
-def _find_by_name_or_id(candidates: list[Raw], body: Body, field: str) -> Raw:
+def _find_by_name_or_id(candidates: list[Document], body: Document, field: str) -> Document:
     value = body.get(field)
     found = next((item for item in candidates if value in (item["name"], item["id"], str(item["id"]))), None)
     if found is None:
@@ -121,7 +120,7 @@ def _find_by_name_or_id(candidates: list[Raw], body: Body, field: str) -> Raw:
     return found
 
 
-def _find_image(project: SimulatedProject, body: Body, architecture: str) -> Raw:
+def _find_image(project: SimulatedProject, body: Document, architecture: str) -> Document:
     value = body.get("image")
     for image in product_catalog.images(project.injected):
         if product_catalog.is_retired(image):
@@ -133,7 +132,7 @@ def _find_image(project: SimulatedProject, body: Body, architecture: str) -> Raw
     raise invalid_input("image", f"{value} is not an image for {architecture}")
 
 
-def _placeholder_fields() -> Raw:
+def _placeholder_fields() -> Document:
     """Return the fields that clients expect but the stand-in does not simulate."""
     return {
         "protection": {"delete": False, "rebuild": False},
@@ -151,12 +150,12 @@ def _placeholder_fields() -> Raw:
 
 def _public_net(
     project: SimulatedProject,
-    server: Raw,
+    server: Document,
     requested: Mapping[str, Any],
     addresses: ReservedAddresses,
-    firewalls: list[Raw],
-) -> Raw:
-    public: Raw = {"ipv4": None, "ipv6": None, "floating_ips": []}
+    firewalls: list[Document],
+) -> Document:
+    public: Document = {"ipv4": None, "ipv6": None, "floating_ips": []}
     public["firewalls"] = [{"id": firewall["id"], "status": "applied"} for firewall in firewalls]
     for family, address in (("ipv4", addresses.public), ("ipv6", addresses.ipv6_network)):
         if not requested.get(f"enable_{family}", True) or address is None:
@@ -171,12 +170,14 @@ def _public_net(
     return public
 
 
-def _public_address(primary: Raw) -> Raw:
+def _public_address(primary: Document) -> Document:
     names = [] if primary["type"] == "ipv6" else "static.example"
     return {"id": primary["id"], "ip": primary["ip"], "blocked": False, "dns_ptr": names}
 
 
-def create_primary_ip(project: SimulatedProject, server: Raw, family: str, address: str, **fields: Any) -> Raw:
+def create_primary_ip(
+    project: SimulatedProject, server: Document, family: str, address: str, **fields: Any
+) -> Document:
     """Create a Primary IP that is deleted together with its server."""
     ip_id = project.next_id()
     primary = {
@@ -199,7 +200,7 @@ def create_primary_ip(project: SimulatedProject, server: Raw, family: str, addre
     return primary
 
 
-def take_primary_ip(project: SimulatedProject, owner: Raw, ip_id: int, assignee_type: str = "server") -> Raw:
+def take_primary_ip(project: SimulatedProject, owner: Document, ip_id: int, assignee_type: str = "server") -> Document:
     """Assign an existing Primary IP to a new server or load balancer."""
     primary = project.get_resource("primary_ips", ip_id)
     if primary["assignee_id"] is not None:
@@ -219,7 +220,7 @@ def release_primary_ips(project: SimulatedProject, assignee_id: int) -> None:
                 del project.resources["primary_ips"][address["id"]]
 
 
-def start_power_action(project: SimulatedProject, server: Raw, command: str, _body: Body) -> Raw:
+def start_power_action(project: SimulatedProject, server: Document, command: str) -> Document:
     """Handle ``POST /servers/{id}/actions/poweron``, ``poweroff`` and ``reset``."""
     server_id = server["id"]
     status = "off" if command == "poweroff" else "running"
@@ -239,12 +240,7 @@ def start_power_action(project: SimulatedProject, server: Raw, command: str, _bo
     return {"action": action.document()}
 
 
-def rename_server(project: SimulatedProject, server: Raw, name: str) -> None:
-    """Handle ``PUT /servers/{id}`` with a name."""
-    project.backend.rename(server["id"], name)
-
-
-def delete_server(project: SimulatedProject, server: Raw) -> Raw:
+def delete_server(project: SimulatedProject, server: Document) -> Document:
     """Handle ``DELETE /servers/{id}``, and detach the server from all other resources."""
     server_id = server["id"]
     if project.is_busy(("server", server_id)):
@@ -264,10 +260,9 @@ def _remove_and_detach(project: SimulatedProject, server_id: int) -> None:
     resources = project.resources
     resources["servers"].pop(server_id, None)
     release_primary_ips(project, server_id)
-    for address in [resource for resource in resources["floating_ips"].values() if resource["server"] == server_id]:
-        address["server"] = None
-    for volume in [resource for resource in resources["volumes"].values() if resource["server"] == server_id]:
-        volume["server"] = None
+    for resource in (*resources["floating_ips"].values(), *resources["volumes"].values()):
+        if resource["server"] == server_id:
+            resource["server"] = None
     for collection, key in (("load_balancers", "targets"), ("firewalls", "applied_to")):
         for resource in resources[collection].values():
             resource[key] = [member for member in resource[key] if member.get("server", {}).get("id") != server_id]
@@ -276,7 +271,7 @@ def _remove_and_detach(project: SimulatedProject, server_id: int) -> None:
             resource["servers"] = [member for member in resource["servers"] if member != server_id]
 
 
-def assign_primary(project: SimulatedProject, address: Raw, command: str, body: Body) -> Raw:
+def assign_primary(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
     """Handle ``POST /primary_ips/{id}/actions/assign`` and ``unassign``: only while the server is off."""
     server_id = int(body["assignee_id"]) if command == "assign" else address["assignee_id"]
     if server_id is None:
@@ -301,7 +296,7 @@ def assign_primary(project: SimulatedProject, address: Raw, command: str, body: 
     return {"action": action.document()}
 
 
-def _is_public_target(project: SimulatedProject, server: Raw, family: str) -> bool:
+def _is_public_target(project: SimulatedProject, server: Document, family: str) -> bool:
     return any(
         is_target(target, server)
         and not target["use_private_ip"]
@@ -311,7 +306,7 @@ def _is_public_target(project: SimulatedProject, server: Raw, family: str) -> bo
     )
 
 
-def assign_floating(project: SimulatedProject, address: Raw, command: str, body: Body) -> Raw:
+def assign_floating(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
     """Handle ``POST /floating_ips/{id}/actions/assign`` and ``unassign``."""
     server = project.get_resource("servers", int(body["server"]))["id"] if command == "assign" else None
     action = project.start_action(

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.project_state import SimulatedProject
 
 
-Raw = dict[str, Any]
+Document = dict[str, Any]
 
 _TYPES = {"bx11": (1, 10), "bx21": (5, 20), "bx31": (10, 30), "bx41": (20, 40)}
 """Size in TiB, and the number of snapshots. Manual and automatic snapshots are counted separately."""
@@ -32,8 +32,8 @@ _PASSWORD = re.compile(rf"(?=.*[a-z])(?=.*[A-Z])(?=.*\d)(?=.*[{_SPECIAL}])[a-zA-
 
 
 def handle_storage_box_request(
-    project: SimulatedProject, method: str, parts: list[str], query: Mapping[str, list[str]], body: Raw
-) -> tuple[int, Raw]:
+    project: SimulatedProject, method: str, parts: list[str], query: Mapping[str, list[str]], body: Document
+) -> tuple[int, Document]:
     """Handle a request; ``parts`` is the path below ``/storage_boxes``."""
     match (method, *parts):
         case ("GET",):
@@ -55,7 +55,7 @@ def handle_storage_box_request(
             raise not_found("/".join(parts))
 
 
-def add_storage_box(project: SimulatedProject, name: str = "backups", **fields: Any) -> Raw:
+def add_storage_box(project: SimulatedProject, name: str = "backups", **fields: Any) -> Document:
     """Add an active Storage Box that accepts SSH, and return it. ``fields`` replace fields of the API's document."""
     body = {
         "name": name,
@@ -64,14 +64,15 @@ def add_storage_box(project: SimulatedProject, name: str = "backups", **fields: 
         "password": "Stand-in-password-1",
         "access_settings": {"ssh_enabled": True, "reachable_externally": True},
     }
-    box: Raw = _create(project, body)["storage_box"]
+    box: Document = _create(project, body)["storage_box"]
     box.update(fields)
     if "username" in fields and "server" not in fields:
-        box["server"] = _host(box["username"])
+        box["server"] = f"{box['username']}.your-storagebox.de"
     return box
 
 
-def _create(project: SimulatedProject, body: Raw) -> Raw:
+def _create(project: SimulatedProject, body: Document) -> Document:
+    """Handle ``POST /storage_boxes``."""
     _check_password(body)
     if body["location"] not in _LOCATIONS:
         raise invalid_input("location", "has no Storage Boxes")
@@ -93,7 +94,7 @@ def _create(project: SimulatedProject, body: Raw) -> Raw:
     return {"storage_box": box, **_start(project, box, "create", lambda: box.update(active))}
 
 
-def _type(name: str) -> Raw:
+def _type(name: str) -> Document:
     if name not in _TYPES:
         raise invalid_input("storage_box_type", f"{name} is not offered")
     size, snapshots = _TYPES[name]
@@ -110,7 +111,7 @@ def _type(name: str) -> Raw:
     }
 
 
-def _change(project: SimulatedProject, box: Raw, method: str, parts: list[str], body: Raw) -> Raw:
+def _change(project: SimulatedProject, box: Document, method: str, parts: list[str], body: Document) -> Document:
     match (method, *parts):
         case ("DELETE",):
             if box["protection"]["delete"]:
@@ -132,7 +133,7 @@ def _change(project: SimulatedProject, box: Raw, method: str, parts: list[str], 
             raise not_found("/".join(parts))
 
 
-def _changes(box: Raw, command: str, body: Raw) -> Raw:
+def _changes(box: Document, command: str, body: Document) -> Document:
     match command:
         case "change_protection":
             return {"protection": box["protection"] | body}
@@ -149,7 +150,7 @@ def _changes(box: Raw, command: str, body: Raw) -> Raw:
             raise not_found(command)
 
 
-def _create_snapshot(project: SimulatedProject, box: Raw, body: Raw) -> Raw:
+def _create_snapshot(project: SimulatedProject, box: Document, body: Document) -> Document:
     if not re.fullmatch(r"[a-zA-Z0-9\-_,:<>+#!()\[\]{} ]{0,1000}", body.get("description", "")):
         raise invalid_input("description", "has invalid characters")
     manual = sum(not snapshot["is_automatic"] for snapshot in _items(project, box, "snapshots").values())
@@ -164,7 +165,7 @@ def _create_snapshot(project: SimulatedProject, box: Raw, body: Raw) -> Raw:
     return _add_item(project, box, "snapshot", body, fields)
 
 
-def _create_subaccount(project: SimulatedProject, box: Raw, body: Raw) -> Raw:
+def _create_subaccount(project: SimulatedProject, box: Document, body: Document) -> Document:
     if not re.fullmatch(r"(?!/)[a-zA-Z0-9./_-]+", body["home_directory"]):
         raise invalid_input("home_directory", "must be a relative path")
     prefix = f"{box['username']}-sub"
@@ -182,8 +183,8 @@ def _create_subaccount(project: SimulatedProject, box: Raw, body: Raw) -> Raw:
     return created
 
 
-def _add_item(project: SimulatedProject, box: Raw, kind: str, body: Raw, fields: Raw) -> Raw:
-    """Add a snapshot or a sub-account. As at Hetzner, the answer contains only its id."""
+def _add_item(project: SimulatedProject, box: Document, kind: str, body: Document, fields: Document) -> Document:
+    """Add a snapshot or a sub-account. As at Hetzner, the response contains only its ID."""
     reference = {"id": project.next_id(), "storage_box": box["id"]}
     item = {
         **reference,
@@ -196,15 +197,15 @@ def _add_item(project: SimulatedProject, box: Raw, kind: str, body: Raw, fields:
     return {kind: reference, **_start(project, box, f"create_{kind}", lambda: items.update({item["id"]: item}))}
 
 
-def _items(project: SimulatedProject, box: Raw, kind: str) -> dict[int, Raw]:
+def _items(project: SimulatedProject, box: Document, kind: str) -> dict[int, Document]:
     return (project.snapshots if kind == "snapshots" else project.subaccounts)[box["id"]]
 
 
-def _start(project: SimulatedProject, box: Raw, command: str, effect: Callable[[], Any]) -> Raw:
+def _start(project: SimulatedProject, box: Document, command: str, effect: Callable[[], Any]) -> Document:
     return {"action": project.start_action(command, ("storage_box", box["id"]), effect=effect).document()}
 
 
-def _check_password(body: Raw) -> str:
+def _check_password(body: Document) -> str:
     if not _PASSWORD.fullmatch(body["password"]):
         raise invalid_input("password", "does not meet the password policy")
     return str(body["password"])

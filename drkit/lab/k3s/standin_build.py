@@ -66,9 +66,9 @@ if pathlib.Path(sys.argv[0]).name == "kubectl":
     sys.argv.insert(1, "kubectl")
 if sys.argv[1:2] == ["kubectl"]:
     # kubectl is polled several times a second, so skip the other imports.
-    from k3s_standin.kubectl import become
+    from k3s_standin.kubectl import exec_kubectl
 
-    become(sys.argv[2:])
+    exec_kubectl(sys.argv[2:])
 
 from k3s_standin.main import main
 
@@ -162,11 +162,6 @@ def is_supported_go(version_line: str) -> bool:
     return False
 
 
-def text_digest(parts: list[str]) -> str:
-    """Return a short digest of several strings."""
-    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
-
-
 def find_go() -> str | None:
     """Return the path of a recent enough Go toolchain, or None."""
     for candidate in _GO_CANDIDATES:
@@ -234,7 +229,7 @@ def _prepare_build(
             "install Go, or install Docker so that the lab can build in a container",
         )
     report("building in a container: no recent Go toolchain found")
-    _docker(["build", "--network=host", f"--tag={_GO_IMAGE}", f"--label={_LABEL}", "-"], _GO_DOCKERFILE, base_image())
+    _build_go_image(base_image())
     # Share the host's CA bundle, which may include a corporate proxy's CA.
     ca_mount = [f"--volume={_CA_BUNDLE}:{_CA_BUNDLE}:ro"] if _CA_BUNDLE.exists() else []
     return [
@@ -245,16 +240,16 @@ def _prepare_build(
     ]
 
 
-def _docker(arguments: list[str], dockerfile: str = "", base: str = "") -> None:
+def _build_go_image(base: str) -> None:
     result = process.run(
-        ["docker", *arguments],
+        ["docker", "build", "--network=host", f"--tag={_GO_IMAGE}", f"--label={_LABEL}", "-"],
         deadline=_WAIT_SECONDS,
         env={**process.clean_environment(), "DOCKER_BUILDKIT": "0"},
-        stdin=dockerfile.format(base=base).encode(),
+        stdin=_GO_DOCKERFILE.format(base=base).encode(),
     )
     if result.status != 0:
         raise PreflightFailed(
-            f"docker {arguments[0]} failed: {process.tail(result.stderr)}",
+            f"docker build failed: {process.tail(result.stderr)}",
             "check that Docker is running and a Debian mirror is reachable",
         )
 
@@ -372,4 +367,4 @@ def files_digest() -> str:
     """Return a digest of the files that ``write_node_files`` writes."""
     sources = sorted(path for directory in (_STANDIN, UNITS) for path in directory.rglob("*") if path.suffix != ".pyc")
     parts = [f"{path.name}:{path.read_text(encoding='utf-8')}" for path in sources if path.is_file()]
-    return text_digest([*parts, _LAUNCHER])
+    return hashlib.sha256("\0".join([*parts, _LAUNCHER]).encode()).hexdigest()[:16]

@@ -12,8 +12,6 @@ from datetime import UTC, datetime
 from importlib import resources
 from typing import TYPE_CHECKING, Any
 
-from docker.errors import ImageNotFound
-
 from drkit.cluster.kube import fields, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
@@ -24,6 +22,7 @@ from drkit.drill import cluster_health
 from drkit.drill.cluster_health import CLUSTER, DAEMON_SET, DEPLOYMENT
 from drkit.lab import containers, docker_engine, haproxy_config, releases, traffic_routing
 from drkit.lab.container_files import ContainerFile
+from drkit.lab.image_build import image_exists
 from drkit.lab.local_files import TOKEN
 from drkit.lab.topology import ContainerRole
 from drkit.lab.workload import pod_images, templates
@@ -33,8 +32,8 @@ from drkit.lab.workload.templates import SITES, generate_certificate
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.cluster.kube.api import Object
     from drkit.common.progress import Reporter
@@ -138,14 +137,17 @@ def _required_images(
     if selection.traefik is not None:
         required[INGRESS] = selection.traefik
     for image in required.values():
-        _check_image(engine, image)
+        if not image_exists(engine, image):
+            raise PreflightFailed(
+                f"the image {image} is not in the Docker engine", f"docker pull {image}, or docker load"
+            )
     return list(required.values())
 
 
 class _ServerShell:
     """Commands that run on a server node. They return their output or raise ``DrkitError``."""
 
-    def __init__(self, container: docker.models.containers.Container) -> None:
+    def __init__(self, container: Container) -> None:
         self.container = container
 
     def kubectl(self, *arguments: str) -> str:
@@ -171,15 +173,6 @@ class _ServerShell:
         if status != 0:
             raise DrkitError(f"loading {database} failed\n{process.tail(output)}")
         return output
-
-
-def _check_image(engine: DockerClient, image: str) -> None:
-    try:
-        engine.images.get(image)
-    except ImageNotFound as error:
-        raise PreflightFailed(
-            f"the image {image} is not in the Docker engine", f"docker pull {image}, or docker load"
-        ) from error
 
 
 def _application_crds() -> str:
@@ -216,7 +209,7 @@ def _apply_objects(
         # The operator's webhooks reject all requests until it is running.
         server.kubectl("rollout", "status", "-n", OPERATOR_NAMESPACE, "deployment", "--timeout=120s")
     containers.wait_until("the operator's webhooks did not answer", lambda: _try_apply(server, text), _WEBHOOK_SECONDS)
-    for site in templates.SITES:
+    for site in SITES:
         if server.kubectl("get", "secret", "certificate", "-n", site.name, "--ignore-not-found").strip():
             continue
         certificate, key = generate_certificate([site.host(lab.zone)])
@@ -236,16 +229,8 @@ def _to_base64(text: str) -> str:
 
 def _load_databases(server: _ServerShell) -> None:
     """Load the sample data into each empty database, in one transaction per database."""
-    arguments = [
-        "get",
-        "cluster.postgresql.cnpg.io",
-        "main-db",
-        "-n",
-        "postgres",
-        "-o",
-        "jsonpath={.status.currentPrimary}",
-    ]
-    primary = server.kubectl(*arguments).strip()
+    get_cluster = ("get", "cluster.postgresql.cnpg.io", "main-db", "-n", "postgres")
+    primary = server.kubectl(*get_cluster, "-o", "jsonpath={.status.currentPrimary}").strip()
     for database, file in _DATA.items():
         if server.psql(primary, database, "-c", "select to_regclass('loaded') is null").strip() == "t":
             text = resources.files(__package__).joinpath(file).read_text(encoding="utf-8")
@@ -255,21 +240,16 @@ def _load_databases(server: _ServerShell) -> None:
 def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     """Create the sites' DNS records, and wait until they respond through the load balancer."""
     load_balancer = lab.first(ContainerRole.BALANCER)
-    hosts = {site.host(lab.zone): load_balancer.address for site in templates.SITES}
+    records = {site.host(lab.zone): [load_balancer.address] for site in SITES}
     dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
     current = traffic_routing.read_dns(dns)
-    traffic_routing.update_dns(
-        dns, replace(current, records={**current.records, **{name: [address] for name, address in hosts.items()}})
-    )
+    traffic_routing.update_dns(dns, replace(current, records={**current.records, **records}))
     haproxy = engine.containers.get(load_balancer.name)
     for service in haproxy_config.INGRESS:
         for node in lab.ingress:
             # The targets were down without an ingress. Mark them up instead of waiting for three checks.
-            command = (
-                f"echo 'set server port-{service.listen}/{node.member} health "
-                f"up' | socat - {haproxy_config.ADMIN_SOCKET}"
-            )
-            docker_engine.exec_in(haproxy, "sh", "-c", command)
+            command = f"set server port-{service.listen}/{node.member} health up"
+            docker_engine.exec_in(haproxy, "sh", "-c", f"echo '{command}' | socat - {haproxy_config.ADMIN_SOCKET}")
     containers.wait_until(
         "the sites do not answer through the load balancer",
         lambda: not web_problems(lab),
@@ -278,7 +258,7 @@ def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     )
 
 
-def cluster_problems(server: docker.models.containers.Container) -> list[str]:
+def cluster_problems(server: Container) -> list[str]:
     """Query the cluster, and return the problems of the workload's objects."""
     status, output = docker_engine.exec_in(server, "k3s", "kubectl", "get", KINDS, "-A", "-o", "json")
     return object_problems(json.loads(output)["items"], datetime.now(UTC)) if status == 0 else [process.tail(output)]
@@ -288,7 +268,7 @@ def web_problems(lab: LabTopology) -> list[str]:
     """Return a message for each site whose health check fails through the load balancer."""
     address = lab.first(ContainerRole.BALANCER).address
     failures = []
-    for site in templates.SITES:
+    for site in SITES:
         host = site.host(lab.zone)
         connection = http.client.HTTPConnection(
             address, haproxy_config.INGRESS[0].listen, timeout=_HTTP_TIMEOUT_SECONDS
@@ -309,24 +289,16 @@ def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | 
     """Return the workload section of ``drkit lab status``, or None if no workload is found."""
     for node in lab.by_role(ContainerRole.SERVER):
         server = containers.get(engine, node.name)
-        if server is None or server.status != "running":
+        if server is None or server.status != containers.RUNNING:
             continue
-        arguments = (
-            "get",
-            "namespace",
-            templates.SITES[0].name,
-            "-o",
-            "name",
-            "--ignore-not-found",
-            "--request-timeout=5s",
-        )
+        arguments = ("get", "namespace", SITES[0].name, "-o", "name", "--ignore-not-found", "--request-timeout=5s")
         code, output = docker_engine.exec_in(server, "k3s", "kubectl", *arguments)
         if code != 0:
             continue
         if not output.strip():
             return None
         failures = [*cluster_problems(server), *web_problems(lab)]
-        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in templates.SITES}
+        sites = {site.name: f"http://{site.host(lab.zone)}/" for site in SITES}
         return {"healthy": not failures, "problems": failures, "sites": sites}
     return None
 

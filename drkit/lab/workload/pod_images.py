@@ -1,4 +1,4 @@
-"""Building the workload's images and copying them to the nodes without a registry."""
+"""The artifacts of the sample workload: its images, which reach the nodes without a registry, and its manifests."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from drkit.lab.image_build import ensure_image
 from drkit.lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
-    import docker.models.containers
     from docker import DockerClient
+    from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
 
@@ -27,21 +27,21 @@ if TYPE_CHECKING:
 CNPG, INGRESS, APP = "cnpg-stand-in", "ingress-stand-in", "docfast"
 
 _LAB = Path(__file__).parents[1]
-_PROGRAMS = {
-    CNPG: ("cnpg_standin", _LAB / "cnpg/standin"),
-    INGRESS: ("ingress_standin", _LAB / "workload/ingress"),
-    APP: ("docfast", _LAB / "workload/docfast"),
+_SOURCES = {
+    CNPG: ("cnpg/standin/*.py", "cnpg_standin/"),
+    INGRESS: ("workload/ingress_controller.py", ""),
+    APP: ("workload/docfast_app.py", ""),
 }
-"""The package that each image contains: its name in the image, and its source directory."""
+"""The Python files of each image: a pattern below ``drkit/lab``, and their directory in the build context."""
 
 _TRANSFER_SECONDS = 900.0
 
 
 def workload_recipe(name: str, base: str) -> ImageRecipe:
-    """Return the recipe of a workload image, including its Python package."""
+    """Return the recipe of a workload image, including its Python files."""
     template = read_recipe(name, base)
-    package, directory = _PROGRAMS[name]
-    program = tuple(ContextFile(f"{package}/{path.name}", path.read_bytes()) for path in sorted(directory.glob("*.py")))
+    pattern, prefix = _SOURCES[name]
+    program = (ContextFile(prefix + path.name, path.read_bytes()) for path in sorted(_LAB.glob(pattern)))
     return ImageRecipe(template.name, template.base, (*template.files, *program))
 
 
@@ -82,7 +82,7 @@ def copy_to_nodes(engine: DockerClient, nodes: Sequence[str], names: Iterable[st
             list(pool.map(lambda node: _import(node, file), incomplete))
 
 
-def _list_node_images(node: docker.models.containers.Container) -> set[str]:
+def _list_node_images(node: Container) -> set[str]:
     references = docker_engine.exec_in(node, "k3s", "ctr", "images", "ls", "-q")[1].split()
     return {reference.removeprefix("docker.io/") for reference in references}
 
@@ -118,12 +118,8 @@ def _import(node: str, archive: Path) -> None:
 
 
 def _run(argv: list[str], action: str) -> None:
-    result = process.run(argv, deadline=_TRANSFER_SECONDS, env=_environment())
+    docker_variables = {key: value for key, value in os.environ.items() if key.startswith("DOCKER_")}
+    result = process.run(argv, deadline=_TRANSFER_SECONDS, env={**process.clean_environment(), **docker_variables})
     if result.status != 0:
         output = result.stdout.decode(errors="replace") + result.stderr
         raise DrkitError(f"{action} failed\n{process.tail(output)}")
-
-
-def _environment() -> Mapping[str, str]:
-    docker_variables = {key: value for key, value in os.environ.items() if key.startswith("DOCKER_")}
-    return {**process.clean_environment(), **docker_variables}

@@ -49,7 +49,7 @@ class Alert:
     """A failure or a missed run. ``key`` identifies the same alert across runs."""
 
     key: str
-    occasion: Literal["failure", "missed"]
+    kind: Literal["failure", "missed"]
     text: str
     hint: str
 
@@ -105,7 +105,7 @@ def select_changes(
     """
     new, reminders = [], []
     for alert in {alert.key: alert for alert in alerts}.values():
-        if alert.occasion not in enabled_kinds:
+        if alert.kind not in enabled_kinds:
             continue
         previous = sent.get(alert.key)
         if previous is None:
@@ -147,7 +147,7 @@ def compose_notification(cluster: str, changes: AlertChanges, sent: SentAlerts, 
     alerts = (*changes.new, *changes.reminders)
     kind: NotificationKind = "recovery"
     if alerts:
-        kind = "failure" if any(alert.occasion == "failure" for alert in alerts) else "missed"
+        kind = "failure" if any(alert.kind == "failure" for alert in alerts) else "missed"
     lines = [_format_alert(alert) for alert in changes.new]
     lines += [f"{_format_alert(alert)} (for {_format_duration(sent[alert.key], now)})" for alert in changes.reminders]
     lines += [f"resolved after {_format_duration(alert, now)}: {alert.text}" for alert in changes.resolved.values()]
@@ -164,7 +164,7 @@ def _format_title(alerts: Sequence[Alert], changes: AlertChanges) -> str:
 
 
 def _format_alert(alert: Alert) -> str:
-    return f"overdue: {alert.text}" if alert.occasion == "missed" else alert.text
+    return f"overdue: {alert.text}" if alert.kind == "missed" else alert.text
 
 
 def _format_duration(alert: SentAlert, now: datetime) -> str:
@@ -224,13 +224,16 @@ def alerts_from_status(assessment: StatusAssessment, reported: Iterable[str]) ->
     alerts = [
         Alert(finding.key, "missed" if finding.overdue else "failure", finding.text, finding.hint)
         for finding in assessment.findings
-        if finding.weight != NOTE and finding.key != VAULTS_BUSY
+        if finding.severity != NOTE and finding.key != VAULTS_BUSY
     ]
     active = {alert.key for alert in alerts}
-    vault_unreachable = any(not vault.answers for vault in assessment.facts.vaults)
-    return alerts, [
-        key
-        for key in reported
-        if key not in active
-        and (assessment.facts.jobs if key.startswith("job/") else not vault_unreachable or key.startswith("vault"))
-    ]
+    vault_unreachable = any(not vault.reachable for vault in assessment.facts.vaults)
+    resolved = []
+    for key in reported:
+        if key.startswith("job/"):
+            was_checked = bool(assessment.facts.jobs)
+        else:
+            was_checked = not vault_unreachable or key.startswith("vault")
+        if was_checked and key not in active:
+            resolved.append(key)
+    return alerts, resolved

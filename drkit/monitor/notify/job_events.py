@@ -73,8 +73,6 @@ class JobEvent:
         job: the job's name, such as ``backup/databases``.
         kind: the job's kind, such as ``backup``.
         outcome: None for ``MISSED``, which is sent before the catch-up run.
-        was: the status before the run.
-        now: the status after the run.
         due: the scheduled time; the latest one if several were missed.
         started: None for ``MISSED``.
         ended: for ``MISSED``, when it was noticed.
@@ -90,8 +88,8 @@ class JobEvent:
     kind: str
     change: JobChange
     outcome: JobOutcome | None
-    was: JobHealth
-    now: JobHealth
+    health_before: JobHealth
+    health_after: JobHealth
     due: datetime
     started: datetime | None
     ended: datetime

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
 
@@ -198,8 +198,8 @@ class UndeliveredAlerts:
 
 @dataclass(frozen=True)
 class _QueueEntry:
-    troubles: tuple[Alert, ...]
-    over: dict[str, SentAlert]
+    active: tuple[Alert, ...]
+    resolved: dict[str, SentAlert]
     at: str
 
 
@@ -217,12 +217,11 @@ def read_undelivered(directory: Path) -> UndeliveredAlerts:
             entry = _QUEUE_ENTRY.validate_json(path.read_bytes())
         except (OSError, ValidationError):
             continue
-        for alert in entry.troubles:
+        for alert in entry.active:
             queued.alerts[alert.key] = alert
             queued.first_seen.setdefault(alert.key, SentAlert(alert.text, entry.at, entry.at))
-        queued.first_seen.update(
-            {key: resolved for key, resolved in entry.over.items() if key not in queued.first_seen}
-        )
+        for key, resolved in entry.resolved.items():
+            queued.first_seen.setdefault(key, resolved)
     return queued
 
 
@@ -237,7 +236,7 @@ def queue_undelivered(
         timestamp: the current time (RFC 3339, UTC).
     """
     entry = _QueueEntry(tuple(alerts), dict(resolved), timestamp)
-    if entry.troubles or entry.over:
+    if entry.active or entry.resolved:
         state.write_durably(directory / f"{timestamp.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(entry)))
 
 
@@ -360,16 +359,17 @@ class Notifier:
             return None
         now = self._clock.now()
 
-        def busy(_: str) -> NotDelivered:
+        def enqueue(active: Iterable[Alert], resolved: Mapping[str, SentAlert]) -> None:
             if queue_on_failure:
-                queue_undelivered(self._queue_directory, find_alerts({})[0], {}, format_timestamp(now))
-            return NotDelivered(
-                "timed out waiting for another drkit process to send notifications", "the next run retries"
-            )
+                queue_undelivered(self._queue_directory, active, resolved, format_timestamp(now))
 
-        with state.exclusive_lock(
-            f"notify-{slug(self._cluster)}", "drkit notify", _LOCK_WAIT_SECONDS, busy, lambda _: None
-        ):
+        def busy_error(_: str) -> NotDelivered:
+            enqueue(find_alerts({})[0], {})
+            message = "timed out waiting for another drkit process to send notifications"
+            return NotDelivered(message, "the next run retries")
+
+        lock_name = f"notify-{slug(self._cluster)}"
+        with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, busy_error, lambda _: None):
             sent = self._load_sent()
             queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
             reported, active, resolved_keys = queued.merge(
@@ -377,33 +377,27 @@ class Notifier:
             )
             changes = select_changes(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
             notification = compose_notification(self._cluster, changes, reported, now) if changes else None
-            if notification is not None:
-                errors = self._services.send(notification)
-                for error in errors:
-                    self._reporter.warn(error)
-                if len(errors) == len(self._services):
-                    if queue_on_failure:
-                        queue_undelivered(
-                            self._queue_directory,
-                            (*changes.new, *changes.reminders),
-                            changes.resolved,
-                            format_timestamp(now),
-                        )
-                        delete_undelivered(queued)
-                    raise NotDelivered(
-                        "no service accepted the notification; the next run retries", "drkit notify --test"
-                    )
+            if notification is not None and not self._deliver(notification):
+                enqueue((*changes.new, *changes.reminders), changes.resolved)
+                delete_undelivered(queued)
+                raise NotDelivered("no service accepted the notification; the next run retries", "drkit notify --test")
             if changes or changes.resolved_silently:
-                updated = record_sent(sent, changes, now)
-                state.write_durably(
-                    self._state_file, json.dumps({key: asdict(alert) for key, alert in updated.items()})
-                )
+                updated = {key: asdict(alert) for key, alert in record_sent(sent, changes, now).items()}
+                state.write_durably(self._state_file, json.dumps(updated))
             delete_undelivered(queued)
         return notification
 
+    def _deliver(self, notification: Notification) -> bool:
+        """Return whether at least one service accepted the notification."""
+        services = self._require_services()
+        errors = services.send(notification)
+        for error in errors:
+            self._reporter.warn(error)
+        return len(errors) < len(services)
+
     @property
     def _queue_directory(self) -> Path:
-        return self._state_file.with_suffix(".untold")
+        return self._state_file.with_suffix(".undelivered")
 
     @property
     def _state_file(self) -> Path:
@@ -411,16 +405,13 @@ class Notifier:
 
     def _load_sent(self) -> SentAlerts:
         """Treat a missing or invalid file as empty: a duplicate notification is better than none."""
-        return {
-            key: SentAlert(fields.text(entry, "text"), fields.text(entry, "since"), fields.text(entry, "at"))
-            for key, entry in self._read_state_file().items()
-        }
-
-    def _read_state_file(self) -> dict[str, Any]:
         try:
             if self._state_file.stat().st_size > _MAX_FILE_BYTES:
                 return {}
             document = json.loads(self._state_file.read_text(encoding="utf-8"))
         except (OSError, ValueError, RecursionError):
             return {}
-        return fields.mapping({"document": document}, "document")
+        return {
+            key: SentAlert(fields.text(entry, "text"), fields.text(entry, "since"), fields.text(entry, "at"))
+            for key, entry in fields.mapping(document).items()
+        }

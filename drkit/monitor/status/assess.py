@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SAFE, AT_RISK, WOULD_BE_LOST = "safe", "at risk", "would be lost"
 VERDICTS = (SAFE, AT_RISK, WOULD_BE_LOST)
 NOTE = "note"
-"""The weight of an informational finding, which does not affect the verdict."""
+"""The severity of an informational finding, which does not affect the verdict."""
 VAULTS_BUSY = "vaults-in-use"
 """Key of the transient finding about locked vaults. It rules out ``safe`` but sends no notification."""
 _LONG_AGO = 1e9
@@ -42,13 +42,13 @@ class StatusFinding:
 
     Attributes:
         key: a stable identifier, such as ``source/database/shop``.
-        weight: ``note``, ``at risk`` or ``would be lost``.
+        severity: ``note``, ``at risk`` or ``would be lost``.
         hint: what to do next.
         overdue: whether the finding is about a missed run.
     """
 
     key: str
-    weight: str
+    severity: str
     text: str
     hint: str
     overdue: bool = False
@@ -67,7 +67,7 @@ class StatusAssessment:
     """The verdict on whether a cluster could be restored, with its reasons.
 
     Attributes:
-        verdict: ``safe``, or the weight of the worst finding.
+        verdict: ``safe``, or the severity of the worst finding.
         findings: worst first.
         limits: the maximum backup age of each source, in seconds.
         verified: the last verification at any level.
@@ -86,7 +86,7 @@ class StatusAssessment:
     @property
     def reasons(self) -> tuple[str, ...]:
         """The text of each finding that affects the verdict."""
-        return tuple(finding.text for finding in self.findings if finding.weight != NOTE)
+        return tuple(finding.text for finding in self.findings if finding.severity != NOTE)
 
     def as_json(self) -> dict[str, Any]:
         facts = self.facts
@@ -95,7 +95,7 @@ class StatusAssessment:
             source["age_limit"] = round(self.limits[source["source"]])
         return {
             "verdict": self.verdict,
-            "why": list(self.reasons),
+            "reasons": list(self.reasons),
             "at": format_timestamp(facts.now),
             **document,
             "findings": [asdict(finding) for finding in self.findings],
@@ -131,19 +131,16 @@ def assess_status(facts: StatusFacts) -> StatusAssessment:
         *_check_sources(facts, age_limits, unknown),
         *_check_points(facts),
         *_check_verification_failures(facts),
-    ]
-    findings += [*_check_deep_verification(facts, deep, unknown), *_check_local_records(facts)]
-    findings += _check_unread_archives(facts)
-    findings += _check_storage_boxes(facts)
-    findings += _check_setup(facts)
-    findings += [
-        StatusFinding(f"wal/{status.source}", AT_RISK, f"{status.source}: {status.problem}", "drkit check")
-        for status in facts.continuous
-        if status.problem and not any(vault.name == WAL and vault.busy for vault in facts.vaults)
+        *_check_deep_verification(facts, deep, unknown),
+        *_check_local_records(facts),
+        *_check_unread_archives(facts),
+        *_check_storage_boxes(facts),
+        *_check_setup(facts),
+        *_check_wal_archiving(facts),
     ]
     order = (WOULD_BE_LOST, AT_RISK, NOTE)
-    findings.sort(key=lambda finding: order.index(finding.weight))
-    verdict = findings[0].weight if findings and findings[0].weight != NOTE else SAFE
+    findings.sort(key=lambda finding: order.index(finding.severity))
+    verdict = findings[0].severity if findings and findings[0].severity != NOTE else SAFE
     return StatusAssessment(facts, verdict, tuple(findings), age_limits, verified, deep, unknown)
 
 
@@ -156,7 +153,7 @@ def _last_verification(points: list[PointFacts]) -> LastVerification | None:
 
 def _check_vaults(facts: StatusFacts) -> Iterator[StatusFinding]:
     busy = [vault.name for vault in facts.vaults if vault.busy]
-    unreachable = [vault for vault in facts.vaults if not vault.answers and not vault.busy]
+    unreachable = [vault for vault in facts.vaults if not vault.reachable and not vault.busy]
     if busy:
         text = f"vault {', '.join(busy)} is in use, possibly by a backup, and cannot be read now"
         yield StatusFinding(VAULTS_BUSY, AT_RISK, text, "try again when the job has finished: drkit schedule show")
@@ -172,16 +169,24 @@ def _check_vaults(facts: StatusFacts) -> Iterator[StatusFinding]:
         yield StatusFinding("points", WOULD_BE_LOST, "there is no recovery point", "drkit backup")
     for vault in facts.vaults:
         holds_wal = vault.name == WAL and facts.continuous
-        if facts.points and vault.answers and not (vault.points or vault.in_parts or holds_wal):
+        if facts.points and vault.reachable and not (vault.points or vault.has_pod_repositories or holds_wal):
             text = f"the vault {vault.name} has no backups"
             # If the job succeeds and stores nothing, there is nothing to lose.
             job_succeeds = any(
                 job.name == f"backup/{vault.name}" and job.succeeded and not job.failing for job in facts.jobs
             )
-            weight = NOTE if job_succeeds or vault.name in facts.unused_vaults else AT_RISK
+            severity = NOTE if job_succeeds or vault.name in facts.unused_vaults else AT_RISK
             yield StatusFinding(
-                f"vault/{vault.name}/empty", weight, text, "drkit backup; or remove the vault from drkit.yaml"
+                f"vault/{vault.name}/empty", severity, text, "drkit backup; or remove the vault from drkit.yaml"
             )
+
+
+def _check_wal_archiving(facts: StatusFacts) -> Iterator[StatusFinding]:
+    if any(vault.name == WAL and vault.busy for vault in facts.vaults):
+        return
+    for status in facts.continuous:
+        if status.problem:
+            yield StatusFinding(f"wal/{status.source}", AT_RISK, f"{status.source}: {status.problem}", "drkit check")
 
 
 def _check_unread_archives(facts: StatusFacts) -> Iterator[StatusFinding]:
@@ -208,7 +213,7 @@ def _check_storage_boxes(facts: StatusFacts) -> Iterator[StatusFinding]:
 
 def _find_unknown_sources(facts: StatusFacts, age_limits: Mapping[str, float]) -> frozenset[str]:
     """Return the sources that look overdue but may have newer backups in an unreachable vault."""
-    unreachable = {vault.name for vault in facts.vaults if not vault.answers}
+    unreachable = {vault.name for vault in facts.vaults if not vault.reachable}
     return frozenset(
         source.source
         for source in facts.status.sources
@@ -224,7 +229,7 @@ def _check_sources(
         key = f"source/{source.source}"
         if source.source in unknown:
             continue
-        if source.gone:
+        if source.removed:
             yield StatusFinding(
                 key, NOTE, f"{source.source} no longer exists; retention still applies to its backups", "drkit points"
             )
@@ -245,7 +250,7 @@ def _check_sources(
 
 
 def _check_points(facts: StatusFacts) -> Iterator[StatusFinding]:
-    vault_errors = {vault.error for vault in facts.vaults if not vault.answers}
+    vault_errors = {vault.error for vault in facts.vaults if not vault.reachable}
     for problem in facts.status.problems:
         if problem not in vault_errors and not _is_redundant(problem, facts):
             # Leave point ids out of the key, so that a recurring problem keeps the same key.
@@ -262,7 +267,7 @@ def _check_points(facts: StatusFacts) -> Iterator[StatusFinding]:
 def _check_verification_failures(facts: StatusFacts) -> Iterator[StatusFinding]:
     for key, text in facts.verification_failures.items():
         hint = "do not change the vault until you know the cause; then: drkit verify --deep"
-        yield StatusFinding(f"wrong/{key}", AT_RISK, f"verification failed: {key}: {text}", hint)
+        yield StatusFinding(f"verification-failed/{key}", AT_RISK, f"verification failed: {key}: {text}", hint)
 
 
 def _is_redundant(problem: str, facts: StatusFacts) -> bool:
@@ -286,23 +291,27 @@ def _check_deep_verification(
         return
     limit = verification_age_limit(facts)
     if deep is None:
-        yield StatusFinding("proof", AT_RISK, "no backup has been verified by a restore", "drkit verify --deep")
+        yield StatusFinding(
+            "deep-verification", AT_RISK, "no backup has been verified by a restore", "drkit verify --deep"
+        )
     elif (elapsed := _seconds_since(facts.now, deep.at)) > limit:
         text = f"the last deep verification was {format_age(elapsed)} ago (limit {format_age(limit)})"
-        yield StatusFinding("proof", AT_RISK, text, "drkit verify --deep", overdue=True)
+        yield StatusFinding("deep-verification", AT_RISK, text, "drkit verify --deep", overdue=True)
     else:
         for source in facts.status.sources:
-            if source.age is None or source.gone or source.source in unknown:
+            if source.age is None or source.removed or source.source in unknown:
                 continue
-            if source.proven is None:
+            if source.verified_at is None:
                 text = f"no backup of {source.source} has been verified by a restore"
-                yield StatusFinding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep")
-            elif (elapsed := _seconds_since(facts.now, source.proven)) > limit:
+                yield StatusFinding(f"deep-verification/{source.source}", AT_RISK, text, "drkit verify --deep")
+            elif (elapsed := _seconds_since(facts.now, source.verified_at)) > limit:
                 text = (
                     f"the last deep verification of {source.source} was "
                     f"{format_age(elapsed)} ago (limit {format_age(limit)})"
                 )
-                yield StatusFinding(f"proof/{source.source}", AT_RISK, text, "drkit verify --deep", overdue=True)
+                yield StatusFinding(
+                    f"deep-verification/{source.source}", AT_RISK, text, "drkit verify --deep", overdue=True
+                )
 
 
 def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
@@ -330,17 +339,15 @@ def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
 
 def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
     hint = "drkit keys export"
-    if escrow.made is None:
+    if escrow.exported_at is None:
         text = "there is no escrow bundle: if this machine is lost, the vaults cannot be decrypted"
     elif escrow.error:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
-    elif escrow.newer:
-        text = f"the escrow bundle is older than {', '.join(escrow.newer)}"
+    elif escrow.outdated_keys:
+        text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys)}"
     elif escrow.missing:
-        text, hint = (
-            f"the escrow bundle is missing {', '.join(escrow.missing)}",
-            "provide them, then: drkit keys export",
-        )
+        text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
+        hint = "provide them, then: drkit keys export"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
         hint = f"copy it off this machine, then delete {escrow.local_file}"

@@ -51,27 +51,26 @@ class VaultFacts:
     """The state of a vault.
 
     Attributes:
-        answers: whether the vault could be queried.
         schedule: the cron expression from ``drkit.yaml``, if any.
         every: the longest interval between scheduled runs, in seconds.
         points: the number of recovery points with a descriptor in this vault.
         unsealed: the number of archives from runs that never sealed a point.
         busy: whether another process holds the vault's lock.
-        in_parts: whether CronJob pods write to separate repositories instead of this one.
+        has_pod_repositories: whether CronJob pods write to separate repositories instead of this one.
         coverage: which archives were read recently; None if the vault is unreachable.
         storage_box: the Storage Box that holds the vault, if a token gives access to it.
         storage_box_error: why the Storage Box could not be queried.
     """
 
     name: str
-    answers: bool
+    reachable: bool
     error: str = ""
     schedule: str = ""
     every: float | None = None
     points: int = 0
     unsealed: int = 0
     busy: bool = False
-    in_parts: bool = False
+    has_pod_repositories: bool = False
     coverage: ReadCoverage | None = None
     storage_box: StorageBox | None = None
     storage_box_error: str = ""
@@ -100,7 +99,7 @@ class RestoreFacts:
 
     Attributes:
         seconds: the measured RTO, including verification.
-        oldest: the measured RPO: the age in seconds of the oldest backup used, at the start of the restore.
+        rpo_seconds: the measured RPO: the age in seconds of the oldest backup used, at the start of the restore.
         finished: whether the restore finished with all fingerprints matching.
     """
 
@@ -109,7 +108,7 @@ class RestoreFacts:
     started: str
     mode: str
     seconds: float
-    oldest: float | None
+    rpo_seconds: float | None
     finished: bool
     unrestored: int = 0
     """The number of items that a restore which ran to its end could not restore."""
@@ -153,10 +152,12 @@ class JobFacts:
 
 @dataclass(frozen=True)
 class EscrowFacts:
-    """The export time of the escrow bundle (RFC 3339, UTC; None without a bundle), and the keys changed since."""
+    """The state of the last escrow bundle."""
 
-    made: str | None
-    newer: tuple[str, ...] = ()
+    exported_at: str | None
+    """RFC 3339 in UTC; None without a bundle."""
+    outdated_keys: tuple[str, ...] = ()
+    """The keys that have changed since the export."""
     missing: tuple[str, ...] = ()
     """The secrets that the export could not include."""
     local_file: str = ""
@@ -262,7 +263,7 @@ def gather_facts(
 
 
 def _newest_copies(catalog: Catalog, status: Recoverability) -> list[SourceEntry]:
-    newest = {(source.point, source.source) for source in status.sources if not source.gone}
+    newest = {(source.point, source.source) for source in status.sources if not source.removed}
     return [copy for point in catalog.points for copy in point.summary.sources if (point.id, copy.name) in newest]
 
 
@@ -293,16 +294,16 @@ def _vault_facts(name: str, config: Config, responses: VaultListings, catalog: C
     missing = isinstance(failed, NoRepository)
     reads = results.last_reads(catalog.points, name, results.load_read_log(config.cluster.name), now)
     return VaultFacts(
-        name,
-        failed is None or missing,
-        _NO_REPOSITORY if missing else failed.message if failed else "",
-        schedule,
-        age_limits.longest_interval(schedule) if schedule else None,
-        sum(name in point.vaults for point in catalog.points),
-        len(catalog.unsealed.get(name, ())),
-        isinstance(failed, VaultLocked),
-        any(parent == name and share != WAL for share, parent in config.shares.items()),
-        results.measure_coverage(reads, now, configured.read_every) if configured and failed is None else None,
+        name=name,
+        reachable=failed is None or missing,
+        error=_NO_REPOSITORY if missing else failed.message if failed else "",
+        schedule=schedule,
+        every=age_limits.longest_interval(schedule) if schedule else None,
+        points=sum(name in point.vaults for point in catalog.points),
+        unsealed=len(catalog.unsealed.get(name, ())),
+        busy=isinstance(failed, VaultLocked),
+        has_pod_repositories=any(parent == name and share != WAL for share, parent in config.shares.items()),
+        coverage=results.measure_coverage(reads, now, configured.read_every) if configured and failed is None else None,
     )
 
 
@@ -321,11 +322,11 @@ def read_latest_drills(cluster: str) -> tuple[Verdict, ...]:
     verdicts = []
     for scenario, past in sorted(history.newest_runs(cluster).items()):
         try:
-            verdicts.append(report_files.read_verdict(history.drills_dir() / f"{past.run}{history.VERDICT_SUFFIX}"))
+            verdict = report_files.read_verdict(history.drills_dir() / f"{past.run}{history.VERDICT_SUFFIX}")
         except (OSError, ValueError):
             continue
-        if verdicts[-1].scenario != scenario:
-            verdicts.pop()
+        if verdict.scenario == scenario:
+            verdicts.append(verdict)
     return tuple(verdicts)
 
 
@@ -346,7 +347,7 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         started = fields.text(document, "started")
         parse_timestamp(started)
         seconds = float(document["rto_seconds"])
-        ages = [float(backup["age"]) for backup in document["draws_on"]]
+        ages = [float(backup["age"]) for backup in document["sources"]]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
     return RestoreFacts(
@@ -356,7 +357,7 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         fields.text(document, "mode"),
         seconds,
         max(ages, default=None),
-        document.get("proofs_equal") is True,
+        document.get("verified") is True,
         unrestored=len(fields.items(document, "partial")) if _ran_to_end(document) else 0,
         unverified=len(document.get("unverified") or ()) if _ran_to_end(document) else 0,
     )
@@ -382,6 +383,6 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
     try:
         newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
     except ConfigurationError as error:
-        return EscrowFacts(last.made, error=error.message)
+        return EscrowFacts(last.created, error=error.message)
     local_file = last.file if is_beside_keys(config, Path(last.file)) else ""
-    return EscrowFacts(last.made, tuple(name for name in newer if name != CONFIG), last.missing, local_file)
+    return EscrowFacts(last.created, tuple(name for name in newer if name != CONFIG), last.missing, local_file)

@@ -62,23 +62,20 @@ def build_tables(assessment: StatusAssessment) -> Iterator[StatusTable]:
         _restores_table,
         _jobs_table,
     ):
-        section = build(assessment)
-        if section.rows:
-            omitted = len(section.rows) - MAX_ROWS
-            rest = (
-                [(f"and {omitted} more: drkit status --json", *[""] * (len(section.columns) - 1))]
-                if omitted > 0
-                else []
-            )
-            yield section._replace(rows=[*section.rows[:MAX_ROWS], *rest])
+        table = build(assessment)
+        rows = list(table.rows[:MAX_ROWS])
+        if omitted := len(table.rows) - len(rows):
+            rows.append((f"and {omitted} more: drkit status --json", *[""] * (len(table.columns) - 1)))
+        if rows:
+            yield table._replace(rows=rows)
 
 
 def format_headline(assessment: StatusAssessment) -> str:
     """Return the verdict and its main reason as one line."""
-    worst = [finding for finding in assessment.findings if finding.weight == assessment.verdict]
+    worst = [finding for finding in assessment.findings if finding.severity == assessment.verdict]
     if not worst:
         return f"{assessment.facts.status.cluster}: {assessment.verdict.upper()}"
-    more = sum(finding.weight != NOTE for finding in assessment.findings) - 1
+    more = sum(finding.severity != NOTE for finding in assessment.findings) - 1
     rest = f" (and {more} more)" if more else ""
     return f"{assessment.facts.status.cluster}: {assessment.verdict.upper()}: {worst[0].text}{rest}"
 
@@ -86,26 +83,20 @@ def format_headline(assessment: StatusAssessment) -> str:
 def summarize_activity(assessment: StatusAssessment) -> list[tuple[str, str]]:
     """Return a label and a value for the last verifications, the last restore and the escrow bundle."""
     facts = assessment.facts
-    last_restore = next((restore for restore in facts.restores if restore.finished), None)
+    rto = NEVER
+    if latest := next((restore for restore in facts.restores if restore.finished), None):
+        rto = f"{format_duration(latest.seconds)} ({latest.target}, {format_ago(assessment, latest.started)})"
     entries = [
         ("last verification", _format_verification(assessment, assessment.verified)),
         ("last deep verification", _format_verification(assessment, assessment.deep)),
-        (
-            "RTO of the last restore",
-            NEVER
-            if last_restore is None
-            else (
-                f"{format_duration(last_restore.seconds)} ({last_restore.target}, "
-                f"{format_ago(assessment, last_restore.started)})"
-            ),
-        ),
+        ("RTO of the last restore", rto),
     ]
     for status in facts.continuous:
         lag = "unknown" if status.lag_seconds is None else f"{status.lag_seconds} s"
         entries.append((f"WAL lag of {status.source}", lag))
     if facts.escrow is not None:
-        exported = "none" if facts.escrow.made is None else format_ago(assessment, facts.escrow.made)
-        entries.append(("escrow bundle", exported + (", older than the keys" if facts.escrow.newer else "")))
+        exported = "none" if facts.escrow.exported_at is None else format_ago(assessment, facts.escrow.exported_at)
+        entries.append(("escrow bundle", exported + (", older than the keys" if facts.escrow.outdated_keys else "")))
     return entries
 
 
@@ -139,9 +130,9 @@ def _sources_table(assessment: StatusAssessment) -> StatusTable:
             ""
             if source.age is None
             else f"{'TOO OLD: ' if _is_overdue(assessment, source) else ''}{format_age(source.age)}",
-            "removed" if source.gone else format_age(assessment.limits[source.source]),
+            "removed" if source.removed else format_age(assessment.limits[source.source]),
             format_size(source.size) if source.point else "",
-            format_ago(assessment, source.proven),
+            format_ago(assessment, source.verified_at),
         )
         for source in assessment.facts.status.sources
     ]
@@ -156,7 +147,7 @@ def _format_newest_point(assessment: StatusAssessment, source: SourceStatus) -> 
 
 
 def _is_overdue(assessment: StatusAssessment, source: SourceStatus) -> bool:
-    comparable = not source.gone and source.source not in assessment.unknown
+    comparable = not source.removed and source.source not in assessment.unknown
     return comparable and source.age is not None and source.age > assessment.limits[source.source]
 
 
@@ -165,7 +156,7 @@ def _vaults_table(assessment: StatusAssessment) -> StatusTable:
     rows = [
         (
             vault.name,
-            (vault.error or "yes") if vault.answers else f"{'in use' if vault.busy else 'NO'}: {vault.error}",
+            (vault.error or "yes") if vault.reachable else f"{'in use' if vault.busy else 'NO'}: {vault.error}",
             str(vault.points),
             vault.schedule or "none",
         )
@@ -227,7 +218,7 @@ def _restores_table(assessment: StatusAssessment) -> StatusTable:
             format_ago(assessment, restore.started),
             restore.outcome,
             format_duration(restore.seconds),
-            "" if restore.oldest is None else format_age(restore.oldest),
+            "" if restore.rpo_seconds is None else format_age(restore.rpo_seconds),
             restore.mode,
         )
         for restore in assessment.facts.restores
@@ -248,7 +239,7 @@ def render_status_text(assessment: StatusAssessment, *, brief: bool = False) -> 
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
     yield printable(format_headline(assessment))
     for finding in assessment.findings[:_MAX_FINDINGS]:
-        mark = "-" if finding.weight == NOTE else "!"
+        mark = "-" if finding.severity == NOTE else "!"
         yield printable(f"  {mark} {finding.text}")
         yield printable(f"      {finding.hint}")
     if len(assessment.findings) > _MAX_FINDINGS:
@@ -290,8 +281,8 @@ def _html_body(assessment: StatusAssessment) -> Iterator[str]:
         f"{escape_html(_VERDICT_MESSAGES[assessment.verdict])}</p>"
     )
     yield html_figures(_key_figures(assessment))
-    for weight, findings in groupby(assessment.findings, key=lambda finding: finding.weight):
-        yield f'<h2>{_HEADINGS[weight]}</h2>\n<ul class="findings {_CSS_CLASSES.get(weight, "note")}">'
+    for severity, findings in groupby(assessment.findings, key=lambda finding: finding.severity):
+        yield f'<h2>{_HEADINGS[severity]}</h2>\n<ul class="findings {_CSS_CLASSES.get(severity, "note")}">'
         for finding in findings:
             yield f"<li>{escape_html(finding.text)}<span>{escape_html(finding.hint)}</span></li>"
         yield "</ul>"
@@ -300,9 +291,9 @@ def _html_body(assessment: StatusAssessment) -> Iterator[str]:
 
 
 def _key_figures(assessment: StatusAssessment) -> Iterator[tuple[str, str, str]]:
-    ages = [source.age for source in assessment.facts.status.sources if source.age is not None and not source.gone]
+    ages = [source.age for source in assessment.facts.status.sources if source.age is not None and not source.removed]
     yield "oldest source (current RPO)", format_age(max(ages)) if ages else NEVER, ""
-    yield "sources", str(sum(not source.gone for source in assessment.facts.status.sources)), ""
+    yield "sources", str(sum(not source.removed for source in assessment.facts.status.sources)), ""
     yield "recovery points", str(assessment.facts.status.points), ""
     for label, value in summarize_activity(assessment):
         yield label, value, "small"

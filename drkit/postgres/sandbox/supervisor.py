@@ -1,7 +1,10 @@
 """The process that confines a program and kills it, with all its descendants, when the program or drkit ends.
 
-The supervisor stays outside the sandbox. The program gets a process group that the seccomp filter lets no descendant
-leave, so one signal reaches them all. This module and its imports use the standard library only.
+The supervisor stays outside the sandbox, and must use only the standard library. The program gets a process group that
+the seccomp filter lets no descendant leave, so one signal reaches them all.
+
+Landlock restricts files and seccomp restricts system calls. Neither needs privileges; see landlock(7) and seccomp(2).
+Unlisted system calls fail with ENOSYS: io_uring, ptrace, keyrings, namespaces, and the calls of future kernels.
 """
 
 from __future__ import annotations

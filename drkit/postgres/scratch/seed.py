@@ -48,7 +48,11 @@ _BLOCK = 1024 * 1024
 
 @dataclass(frozen=True, kw_only=True)
 class ScratchSeed:
-    """The files and settings of a recovery."""
+    """The base backup, WAL and settings from which a scratch server recovers.
+
+    The files are untrusted. Only regular files are unpacked, no configuration in them is read, and every program that
+    parses them runs in the sandbox or the container.
+    """
 
     fetch: Callable[[Path], None]
     """Creates ``FULL``, ``SEGMENTS`` and possibly ``INCREMENTAL`` in the given directory."""
@@ -63,7 +67,8 @@ class ScratchSeed:
         for path in (directory, *directory.rglob("*")):
             path.chmod(0o755 if copy_to else 0o700)  # a container's user is unknown, and the parent is private
         full = str(directory / FULL)
-        data, commands = copy_to or full, [["cp", "-R", full, copy_to]] if copy_to else []
+        data = copy_to or full
+        commands = [["cp", "-R", full, copy_to]] if copy_to else []
         if (directory / INCREMENTAL).exists():
             data = copy_to or str(directory / "combined")
             commands = [["pg_combinebackup", "--no-sync", "-o", data, full, str(directory / INCREMENTAL)]]

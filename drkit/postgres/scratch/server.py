@@ -1,4 +1,4 @@
-"""The settings, commands and address that local and container scratch servers share."""
+"""The settings, commands, address and initial content that local and container scratch servers share."""
 
 from __future__ import annotations
 

@@ -125,10 +125,8 @@ class HetznerApi:
         return list(self.client.request("GET", path)[key])
 
     def find_by_name(self, collection: str, name: str) -> RawResource | None:
-        return next(
-            (resource for resource in self.list_all(collection, name=name) if resource["name"] == name),
-            None,
-        )
+        matches = (resource for resource in self.list_all(collection, name=name) if resource["name"] == name)
+        return next(matches, None)
 
     def list_by_label(self, collection: str, label: str, value: str) -> list[RawResource]:
         return self.list_all(collection, label_selector=f"{label}=={value}")

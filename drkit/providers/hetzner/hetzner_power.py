@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers.hetzner import load_balancer, servers
@@ -160,7 +160,7 @@ class HetznerPower:
     def _balancer_path(self, attachment: BalancerAttachment) -> str:
         return f"/{load_balancer.BALANCERS}/{self._require(load_balancer.BALANCERS, attachment.balancer)['id']}"
 
-    def _require(self, collection: str, name: str) -> dict[str, Any]:
+    def _require(self, collection: str, name: str) -> RawResource:
         resource = self._api.find_by_name(collection, name)
         if resource is None:
             raise ProviderFailed(

@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from datetime import datetime
 
+    from hcloud.firewalls import FirewallRule
+
     from drkit.common.progress import Reporter
-    from drkit.providers.desired_resources import DesiredResources, FirewallRule
+    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.hetzner.server_types import ServerCatalog
     from drkit.providers.provider import (
         DnsChange,
@@ -194,7 +196,7 @@ def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator
 
 
 def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
-    """Return what may stop a restore now or later.
+    """Return warnings about conditions that may stop a restore now or later.
 
     Raises:
         ConfigurationError: neither the server type nor an alternative can be ordered.
@@ -293,8 +295,8 @@ def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str
     network = desired.network
     if network is None or not network.vswitches or api.find_by_name(NETWORKS, network.name) is not None:
         return
-    for ip_range, vswitch in network.vswitches:
+    for subnet in network.vswitches:
         yield (
-            f"network {network.name} is recreated without the subnet {ip_range} of vSwitch {vswitch}:"
+            f"network {network.name} is recreated without the subnet {subnet.ip_range} of vSwitch {subnet.vswitch_id}:"
             " add it afterwards with hcloud network add-subnet --type vswitch"
         )

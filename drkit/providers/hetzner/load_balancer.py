@@ -14,7 +14,7 @@ from drkit.providers.resource_planner import target_ipv6
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from drkit.providers.desired_resources import BalancerService, DesiredLoadBalancer, DesiredResources
+    from drkit.providers.desired_resources import DesiredLoadBalancer, DesiredResources
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
 
 
@@ -87,11 +87,11 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
     leaving = {server["id"] for server in existing if server["id"] in owners and servers.is_old_server(server, desired)}
     for raw in api.list_all(BALANCERS):
         for target in parse_targets(raw):
-            behind = [server for server in existing if not target.private and routes_to(target, server)]
-            if not any(server["id"] in leaving for server in behind):
+            matched = [server for server in existing if not target.private and routes_to(target, server)]
+            if not any(server["id"] in leaving for server in matched):
                 continue
             record_original_state(api, raw, desired.restore_id)
-            for server in behind:
+            for server in matched:
                 if server["id"] in leaving:
                     api.reporter.warn(f"removing the old server {server['name']} from load balancer {raw['name']}")
                 elif server["public_net"]["ipv4"]:
@@ -137,7 +137,7 @@ def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResource
         "load_balancer_type": spec.kind,
         "location": spec.location,
         "algorithm": {"type": spec.algorithm},
-        "services": [_service_body(service) for service in spec.services],
+        "services": list(spec.services),
         "public_interface": spec.public,
     }
     if spec.private and desired.network is not None:
@@ -152,48 +152,26 @@ def _create(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResource
     return require_resource(api, BALANCERS, created["name"])
 
 
-def _service_body(service: BalancerService) -> dict[str, Any]:
-    check = service.check
-    body: dict[str, Any] = {
-        "protocol": service.protocol,
-        "listen_port": service.listen_port,
-        "destination_port": service.destination_port,
-        "proxyprotocol": service.proxyprotocol,
-        "health_check": {
-            "protocol": check.protocol,
-            "port": check.port,
-            "interval": check.interval,
-            "timeout": check.timeout,
-            "retries": check.retries,
-        },
-    }
-    if check.http is not None:
-        body["health_check"]["http"] = dict(check.http)
-    if service.http is not None:
-        body["http"] = dict(service.http)
-    return body
-
-
 def _desired_targets(api: HetznerApi, spec: DesiredLoadBalancer, desired: DesiredResources) -> Iterator[HetznerTarget]:
     """Yield the original selector if it matches exactly the new servers, or else each server.
 
     An old server may have the same labels, and must not receive traffic if it comes back.
     """
     existing = api.list_all("servers")
-    chosen = [
+    new_servers = [
         server
         for server in existing
         if server["name"] in spec.targets and servers.is_created_by(server, desired.restore_id)
     ]
-    if missing := set(spec.targets) - {server["name"] for server in chosen}:
+    if missing := set(spec.targets) - {server["name"] for server in new_servers}:
         raise ProviderFailed(f"{spec.name}: target servers not found: {', '.join(sorted(missing))}")
     matched = [
         server for server in existing if spec.selector and project.selector_matches(spec.selector, server["labels"])
     ]
-    if {server["id"] for server in matched} == {server["id"] for server in chosen}:
+    if {server["id"] for server in matched} == {server["id"] for server in new_servers}:
         yield HetznerTarget("label_selector", spec.selector, spec.private)
         return
-    for server in chosen:
+    for server in new_servers:
         public = server["public_net"]
         by_ipv6 = not spec.private and public["ipv6"] and (spec.ipv6 or not public["ipv4"])
         yield HetznerTarget(

@@ -139,15 +139,16 @@ def resource_addresses(resource: Any) -> set[str]:
 
 
 def _routes_to_any(balancer: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
-    return any(_is_target(target, server) for target in balancer.get("targets", []) for server in servers)
+    return any(target_matches(target, server) for target in balancer.get("targets", []) for server in servers)
 
 
-def _is_target(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
+def target_matches(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
+    """Return whether a target of a load balancer or firewall selects the server."""
     match target.get("type"):
         case "server":
             return bool(target["server"]["id"] == server["id"])
         case "label_selector":
-            return selector_matches(target["label_selector"]["selector"], server.get("labels", {}))
+            return selector_matches(target["label_selector"]["selector"], server.get("labels") or {})
         case "ip":
             return target["ip"]["ip"] in resource_addresses(server)
         case _:
@@ -155,7 +156,7 @@ def _is_target(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
 
 
 def _applies_to_any(firewall: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
-    return any(_is_target(target, server) for target in firewall.get("applied_to", []) for server in servers)
+    return any(target_matches(target, server) for target in firewall.get("applied_to", []) for server in servers)
 
 
 def selector_matches(selector: str, labels: Mapping[str, str]) -> bool:

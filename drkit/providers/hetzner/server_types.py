@@ -151,8 +151,8 @@ def fetch_catalog(api: HetznerApi) -> ServerCatalog:
 def find_image(api: HetznerApi, name: str, architecture: str) -> RawResource | None:
     """Return the image with that name or id, or None if it cannot be ordered."""
     if name.isdigit():
-        found = api.get(f"/images/{name}", "image")
-        images = [found] if found else []
+        image = api.get(f"/images/{name}", "image")
+        images = [image] if image else []
     else:
         images = api.list_all("images", name=name, include_deprecated="true")
     usable = (raw for raw in images if raw["status"] == "available" and not raw["deleted"] and not is_retired(raw))

@@ -1,4 +1,4 @@
-"""Hetzner servers: creating or adopting new ones, and retiring old ones and releasing their volumes."""
+"""Hetzner servers: create or adopt new ones, retire old ones, and hand the old servers' volumes over."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def is_created_by(raw: RawResource, restore_id: str) -> bool:
 def network_zones(api: HetznerApi, desired: DesiredResources) -> set[str] | None:
     """Return the network zones available to new servers, or None if there is no network."""
     network = current_network(api, desired)
-    return None if network is None else {subnet.zone for subnet in network.subnets}
+    return None if network is None else {str(subnet.network_zone) for subnet in network.subnets}
 
 
 def _create(api: HetznerApi, desired: DesiredResources, spec: DesiredServer) -> RawResource:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ProviderFailed
@@ -13,7 +12,7 @@ from drkit.providers.resource_planner import parse_network
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.providers.desired_resources import DesiredNetwork, DesiredResources, FirewallRule, SshKey
+    from drkit.providers.desired_resources import DesiredNetwork, DesiredResources, SshKey
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
 
 
@@ -51,7 +50,7 @@ def _creation_requests(api: HetznerApi, desired: DesiredResources) -> Iterator[t
     if desired.network is not None:
         yield NETWORKS, desired.network.name, _network_body(desired.network)
     for firewall in desired.firewalls:
-        yield FIREWALLS, firewall.name, {"rules": [_rule_body(rule) for rule in firewall.rules]}
+        yield FIREWALLS, firewall.name, {"rules": [rule.to_payload() for rule in firewall.rules]}
     for group in desired.placement_groups:
         yield GROUPS, group_name(api, desired, group), {"type": "spread"}
 
@@ -113,11 +112,7 @@ def _network_body(network: DesiredNetwork) -> dict[str, Any]:
     return {
         "ip_range": network.ip_range,
         "subnets": [
-            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.zone} for subnet in network.subnets
+            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.network_zone} for subnet in network.subnets
         ],
-        "routes": [asdict(route) for route in network.routes],
+        "routes": [{"destination": route.destination, "gateway": route.gateway} for route in network.routes],
     }
-
-
-def _rule_body(rule: FirewallRule) -> dict[str, Any]:
-    return {key: value for key, value in asdict(rule).items() if value not in (None, ())}

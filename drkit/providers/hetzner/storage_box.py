@@ -59,7 +59,6 @@ class StorageBox:
 
     @property
     def nearly_full(self) -> bool:
-        """Whether backups may soon fail for lack of space."""
         return self.used >= self.capacity * _NEARLY_FULL
 
     @property
@@ -213,9 +212,8 @@ def _rotate_snapshots(api: HetznerApi, box: StorageBox, owner: str, now: datetim
     own = sorted((snapshot for snapshot in manual if snapshot["labels"].get(_SNAPSHOT_LABEL) == owner), key=_created_at)
     if own and box.snapshot_limit is not None and len(manual) >= box.snapshot_limit:
         # Many runs in a row must not push out the state from before the first of them.
-        replaced = own.pop(
-            -1 if sum(now - _created_at(snapshot) < _SNAPSHOT_RETENTION_AT_LIMIT for snapshot in own) > 1 else 0
-        )
+        recent = sum(now - _created_at(snapshot) < _SNAPSHOT_RETENTION_AT_LIMIT for snapshot in own)
+        replaced = own.pop(-1 if recent > 1 else 0)
         api.delete(f"{path}/{replaced['id']}")
     api.run_action(path, {"description": "before drkit prune", "labels": {_SNAPSHOT_LABEL: owner}})
     for snapshot in own:

@@ -27,7 +27,7 @@ def take_over_volumes(api: HetznerApi, desired: DesiredResources) -> None:
     """Detach the volumes from old servers that are off, and check that the new servers can attach them.
 
     Raises:
-        PreflightFailed: a volume is gone, in another location, or attached to a server of another cluster.
+        PreflightFailed: a volume is missing, in another location, or attached to a server of another cluster.
     """
     with parsing_responses():
         servers.detach_old_volumes(api, desired)

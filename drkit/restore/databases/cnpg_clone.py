@@ -1,8 +1,8 @@
 """Recreating a CloudNativePG cluster as an exact copy of a recovered server.
 
-The scratch server has no network. Its files go to a temporary pod with the cluster's own image, in the cluster's
-namespace, and ``bootstrap.pg_basebackup`` clones that pod. If the files do not suit the pod, the cluster is created
-empty, and the same data is loaded from dumps, which rebuilds all indexes.
+The scratch server has no network, so its files go to a donor: a temporary pod with the cluster's own image, in the
+cluster's namespace. ``bootstrap.pg_basebackup`` then clones the donor. If the donor cannot use the files, the cluster
+is created empty, and the same data is loaded from dumps, which rebuilds all indexes.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
+from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.postgres.pod_access import CONTAINER, PodDatabase
+from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import StatementFailed
 from drkit.restore.databases import cnpg_recreate
 from drkit.restore.engine.step_details import RolesDetails
+from drkit.restore.nodes.stale_objects import CLUSTERS, SECRETS
 from drkit.restore.plan import cluster_plan, database_plan
 
 if TYPE_CHECKING:
@@ -73,9 +75,8 @@ def create_or_clone(
     details = next((context.sources[step.source].details for step in roles if step.cluster == str(cluster)), {})
     if (physical := details.get("physical")) is None:
         return {"primary": cnpg_recreate.create_cluster(api, cluster, call.restore, replacement).pod}
-    path = cnpg_recreate.CLUSTERS.object_path(cluster.namespace, cluster.name)
-    if replacement is None and (record := get_if_exists(api, cnpg_recreate.record_path(cluster))):
-        replacement = cnpg_recreate.recorded_replacement(record, call.restore)
+    path = CLUSTERS.object_path(cluster.namespace, cluster.name)
+    replacement = replacement or cnpg_recreate.read_replacement(api, cluster, call.restore)
     existing = get_if_exists(api, path)
     if replacement is not None and not (existing and cnpg_recreate.is_created_by(existing, call.restore)):
         try:
@@ -105,15 +106,15 @@ def unless_cloned(action: StepAction) -> StepAction:
 def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluster) -> ReplacementCluster:
     """Return the replacement with ``bootstrap.pg_basebackup`` instead of ``initdb``."""
     spec = replacement.cluster["spec"]
-    secret = _certificate_secrets(cluster, spec)
+    secret_names = _certificate_secrets(cluster, spec)
     application = {key: spec["bootstrap"]["initdb"][key] for key in ("database", "owner", "secret")}
     login = {"host": _donor_name(cluster), "user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca"}
     external = {
         "name": _SOURCE,
         "connectionParameters": login,
-        "sslKey": {"name": secret["replicationTLSSecret"], "key": "tls.key"},
-        "sslCert": {"name": secret["replicationTLSSecret"], "key": "tls.crt"},
-        "sslRootCert": {"name": secret["serverCASecret"], "key": "ca.crt"},
+        "sslKey": {"name": secret_names["replicationTLSSecret"], "key": "tls.key"},
+        "sslCert": {"name": secret_names["replicationTLSSecret"], "key": "tls.crt"},
+        "sslRootCert": {"name": secret_names["serverCASecret"], "key": "ca.crt"},
     }
     spec = {**spec, "bootstrap": {"pg_basebackup": {"source": _SOURCE, **application}}, "externalClusters": [external]}
     return replace(replacement, cluster={**replacement.cluster, "spec": spec})
@@ -137,9 +138,9 @@ def _donor_paths(cluster: PostgresCluster) -> list[str]:
 
 
 def _donor_objects(cluster: PostgresCluster, spec: Object, image: str) -> list[Object]:
-    labels, secret = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
+    labels, secret_names = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
     user, group = spec.get("postgresUID", _POSTGRES_ID), spec.get("postgresGID", _POSTGRES_ID)
-    keys = [(secret["serverTLSSecret"], ("tls.crt", "tls.key")), (secret["clientCASecret"], ("ca.crt",))]
+    keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
     files = [{"secret": {"name": name, "items": [{"key": key, "path": key} for key in items]}} for name, items in keys]
     container = {
         "name": CONTAINER,
@@ -179,14 +180,14 @@ def _remove_donor(api: KubeClient, cluster: PostgresCluster) -> None:
 
 
 def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physical: Mapping[str, str]) -> None:
-    """Start the pod with the recovered files, or raise the reason why a clone would be wrong or would hang."""
+    """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
     _remove_donor(api, cluster)
-    paths, name, file = _donor_paths(cluster), _donor_name(cluster), Path(physical["file"])
+    paths, name = _donor_paths(cluster), _donor_name(cluster)
     policies = list_if_served(api, paths[-1].rpartition("/")[0])
     if any("Egress" in fields.items(policy, "spec", "policyTypes") for policy in policies):
         raise SourceFailed("a network policy restricts outgoing connections in its namespace")
     for secret in set(_certificate_secrets(cluster, spec).values()):
-        _require_valid(api.get(cnpg_recreate.SECRETS.object_path(cluster.namespace, secret)))
+        _require_valid(api.get(SECRETS.object_path(cluster.namespace, secret)))
     for path, manifest in zip(paths, _donor_objects(cluster, spec, physical["image"]), strict=True):
         api.create(path.rpartition("/")[0], manifest)
     deadline = time.monotonic() + _START_SECONDS
@@ -194,15 +195,23 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
         if time.monotonic() > deadline:
             raise SourceFailed(f"the pod {name} did not start")
         process.pause(1.0)
+    _upload_files(api, cluster, physical)
+    _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
+
+
+def _upload_files(api: KubeClient, cluster: PostgresCluster, physical: Mapping[str, str]) -> None:
+    file = Path(physical["file"])
     script = _UPLOAD.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
-    with api.execute(cluster.namespace, name, CONTAINER, ["sh", "-c", script], stdin=True) as remote:
+    with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:
         with file.open("rb") as content:
             while block := content.read(_BLOCK):
                 remote.write(block)
         while os.read(remote.fileno(), _BLOCK):
             pass
         remote.finish()
-    server = PodDatabase(api, cluster.namespace, name, "template1")
+
+
+def _require_same_collations(server: PodDatabase) -> None:
     with closing(server.connect()) as session:
         databases = [database for database, is_open in session.execute(LIST_DATABASES) if is_open]
     for database in databases:

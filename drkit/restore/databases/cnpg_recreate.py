@@ -20,25 +20,27 @@ from urllib.parse import quote
 
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
-from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists
 from drkit.cluster.kube.operations import Operation, perform_operation
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
+from drkit.restore.nodes.cluster_api import list_items
+from drkit.restore.nodes.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.restore.objects.owners import FORMER_OWNERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from drkit.cluster.cnpg import PostgresInstance
-    from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
     from drkit.cluster.volume_claims import Claim
 
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""
 _POLL_SECONDS = 1.0
-CLUSTERS = Resource("postgresql.cnpg.io", "v1", "clusters", "Cluster", namespaced=True, verbs=frozenset())
 _POD_ROLE_LABEL = "cnpg.io/podRole"
 _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replication", "-pooler")
 
@@ -60,8 +62,8 @@ def remove_old_cluster(
         KubeRefused: the API server rejects a request.
     """
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
-    existing, record = _get_if_exists(api, path), _get_if_exists(api, record_path(cluster))
-    replacement = recorded_replacement(record, restore_id) if record is not None else None
+    existing, record = get_if_exists(api, path), get_if_exists(api, record_path(cluster))
+    replacement = recorded_replacement(record, restore_id)
     if existing is not None and is_created_by(existing, restore_id):
         return replacement.warnings if replacement is not None else ()
     secrets = _list_in_namespace(api, SECRETS, cluster)
@@ -75,7 +77,7 @@ def remove_old_cluster(
         secrets,
         _list_in_namespace(api, PODS, cluster),
         _list_in_namespace(api, CLAIMS, cluster),
-        [item for page in api.pages(VOLUMES.path) for item in page["items"]],
+        list_items(api, VOLUMES.path),
         recorded_volumes(record, restore_id),
     )
     for operation in plan_removal(cluster, existing, dependents, replacement, restore_id):
@@ -123,16 +125,14 @@ def create_cluster(
 def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacement: ReplacementCluster | None) -> str:
     """Create the Cluster unless it exists. Return the reason of a transient failure, or an empty string."""
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
-    existing = _get_if_exists(api, path)
+    existing = get_if_exists(api, path)
     if existing is not None and is_created_by(existing, restore_id):
         return ""
     if existing is not None:
         if existing["metadata"].get("deletionTimestamp"):
             return "the old Cluster is still being deleted"
         raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
-    if replacement is None:
-        record = _get_if_exists(api, record_path(cluster))
-        replacement = recorded_replacement(record, restore_id) if record is not None else None
+    replacement = replacement or read_replacement(api, cluster, restore_id)
     if replacement is None:
         raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume")
     try:
@@ -145,30 +145,8 @@ def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacem
     return ""
 
 
-def _get_if_exists(api: KubeApi, path: str) -> Object | None:
-    try:
-        return api.get(path)
-    except KubeRefused as error:
-        if error.status == HTTPStatus.NOT_FOUND:
-            return None
-        raise
-
-
-def _list_in_namespace(api: KubeApi, kind: Resource, cluster: PostgresCluster) -> list[Object]:
-    root, _, plural = kind.path.rpartition("/")
-    path = f"{root}/namespaces/{quote(cluster.namespace, safe='')}/{plural}"
-    return [item for page in api.pages(path) for item in page["items"]]
-
-
-def _resource(plural: str, kind: str, *, namespaced: bool = True) -> Resource:
-    return Resource("", "v1", plural, kind, namespaced, frozenset())
-
-
-SECRETS = _resource("secrets", "Secret")
-PODS = _resource("pods", "Pod")
-CLAIMS = _resource("persistentvolumeclaims", "PersistentVolumeClaim")
-VOLUMES = _resource("persistentvolumes", "PersistentVolume", namespaced=False)
-CONFIG_MAPS = _resource("configmaps", "ConfigMap")
+def _list_in_namespace(api: KubeApi, kind: Resource, cluster: PostgresCluster) -> Sequence[Object]:
+    return list_items(api, f"/api/v1/namespaces/{quote(cluster.namespace, safe='')}/{kind.plural}")
 
 
 @dataclass(frozen=True)
@@ -211,9 +189,14 @@ def build_record(
     }
 
 
-def recorded_replacement(record: Object, restore_id: str) -> ReplacementCluster | None:
-    """Return the recorded replacement, or None if another restore wrote the record."""
-    if not is_created_by(record, restore_id):
+def read_replacement(api: KubeApi, cluster: PostgresCluster, restore_id: str) -> ReplacementCluster | None:
+    """Return the replacement that ``remove_old_cluster`` recorded during this restore, if any."""
+    return recorded_replacement(get_if_exists(api, record_path(cluster)), restore_id)
+
+
+def recorded_replacement(record: Object | None, restore_id: str) -> ReplacementCluster | None:
+    """Return the replacement in a record, or None unless this restore wrote the record."""
+    if record is None or not is_created_by(record, restore_id):
         return None
     data = record["data"]
     return ReplacementCluster(
@@ -230,7 +213,7 @@ def recorded_volumes(record: Object | None, restore_id: str) -> frozenset[str]:
 
 def is_created_by(obj: Object, restore_id: str) -> bool:
     """Return whether the given restore created the object."""
-    return bool((obj["metadata"].get("annotations") or {}).get(RESTORE_ID_ANNOTATION) == restore_id)
+    return fields.text(obj, "metadata", "annotations", RESTORE_ID_ANNOTATION) == restore_id
 
 
 def find_dependents(
@@ -250,18 +233,13 @@ def find_dependents(
         volumes: all PersistentVolumes.
         volume_names: volumes that belong to the cluster even if their claims are already deleted.
     """
-    names = {f"{cluster.name}{suffix}" for suffix in _GENERATED_SECRET_SUFFIXES} | set(
-        _find_secret_names((existing or {}).get("spec"))
-    )
+    names = {f"{cluster.name}{suffix}" for suffix in _GENERATED_SECRET_SUFFIXES}
+    names.update(_find_secret_names(fields.at(existing, "spec")))
     own_claims = [claim for claim in claims if _has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster)]
     keys = {(cluster.namespace, claim["metadata"]["name"]) for claim in own_claims}
     return ClusterDependents(
         [secret for secret in secrets if secret["metadata"]["name"] in names or _is_owned_by(secret, cluster)],
-        [
-            pod
-            for pod in pods
-            if (_has_cluster_label(pod, cluster) and not _is_pooler(pod)) or _is_owned_by(pod, cluster)
-        ],
+        [pod for pod in pods if _is_instance(pod, cluster) or _is_owned_by(pod, cluster)],
         own_claims,
         [volume for volume in volumes if _claim_ref(volume) in keys or volume["metadata"]["name"] in volume_names],
     )
@@ -278,11 +256,11 @@ def find_cluster_claims(cluster: PostgresCluster, all_claims: Iterable[Object]) 
 
 
 def _has_cluster_label(obj: Object, cluster: PostgresCluster) -> bool:
-    return bool((obj["metadata"].get("labels") or {}).get(CLUSTER_LABEL) == cluster.name)
+    return fields.labels(obj).get(CLUSTER_LABEL) == cluster.name
 
 
-def _is_pooler(pod: Object) -> bool:
-    return bool((pod["metadata"].get("labels") or {}).get(_POD_ROLE_LABEL) == "pooler")
+def _is_instance(pod: Object, cluster: PostgresCluster) -> bool:
+    return _has_cluster_label(pod, cluster) and fields.labels(pod).get(_POD_ROLE_LABEL) != "pooler"
 
 
 def _is_owner(reference: Mapping[str, Any], cluster: PostgresCluster) -> bool:
@@ -311,7 +289,7 @@ def _find_secret_names(value: Any) -> Iterator[str]:
 
 
 def _claim_ref(volume: Object) -> Claim:
-    reference = (volume.get("spec") or {}).get("claimRef") or {}
+    reference = fields.mapping(volume, "spec", "claimRef")
     return str(reference.get("namespace", "")), str(reference.get("name", ""))
 
 
@@ -322,11 +300,7 @@ def plan_removal(
     replacement: ReplacementCluster,
     restore_id: str,
 ) -> list[Operation]:
-    """Return the requests that remove a cluster, ordered so that an interruption loses nothing needed later.
-
-    Args:
-        existing: the Cluster object, or None if it is already deleted.
-    """
+    """Return the requests that remove a cluster, ordered so that an interruption loses nothing needed later."""
     volumes = [volume["metadata"]["name"] for volume in dependents.volumes]
     record = build_record(cluster, replacement, restore_id, volumes)
     return [
@@ -346,18 +320,15 @@ def _orphan_secrets(cluster: PostgresCluster, secrets: Iterable[Object]) -> Iter
         if others != owners:
             former = json.dumps([owner for owner in owners if owner not in others])
             patch = {"metadata": {"ownerReferences": others or None, "annotations": {FORMER_OWNERS: former}}}
-            yield Operation("patch", SECRETS.object_path(*_key(secret)), f"Secret {'/'.join(_key(secret))}", patch)
+            path = SECRETS.object_path(fields.namespace(secret), fields.name(secret))
+            yield Operation("patch", path, f"Secret {fields.qualified_name(secret)}", patch)
 
 
 def _force_delete(kind: Resource, obj: Object) -> Iterator[Operation]:
-    namespace, name = _key(obj)
-    path, description = kind.object_path(namespace, name), f"{kind.kind} {namespace}/{name}".replace(" /", " ")
+    path = kind.object_path(fields.namespace(obj), fields.name(obj))
+    description = f"{kind.kind} {fields.qualified_name(obj)}"
     uid = str(obj["metadata"].get("uid", ""))
     yield Operation("delete", path, description, uid=uid)
     if obj["metadata"].get("finalizers"):
         # Finalizers would wait for controllers that are not running, or for a node that no longer exists.
         yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid)
-
-
-def _key(obj: Object) -> tuple[str, str]:
-    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]

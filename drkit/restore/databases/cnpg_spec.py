@@ -8,12 +8,12 @@ existing Secrets, and is loaded from the dumps. See https://cloudnative-pg.io/do
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.cnpg import volume_bytes
+from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import strip_generated_fields
 
 if TYPE_CHECKING:
@@ -75,12 +75,10 @@ def build_replacement(
         if key in {"apiVersion", "kind", "metadata", "spec"}
     }
     name = str(original["metadata"]["name"])
-    spec = dict(_as_dict(manifest.get("spec")))
-    warnings: list[str] = []
-    metadata, metadata_warnings = _clean_metadata(_as_dict(manifest.get("metadata")), restore_id)
-    warnings += metadata_warnings
+    spec = dict(fields.mapping(manifest, "spec"))
+    metadata, warnings = _clean_metadata(fields.mapping(manifest, "metadata"), restore_id)
     method, options = _find_bootstrap(spec)
-    secret = str(_as_dict(options.get("secret")).get("name") or f"{name}-app")
+    secret = str(fields.at(options, "secret", "name") or f"{name}-app")
     login = _read_login(secret, secrets)
     database = str(options.get("database") or login.get("dbname") or "app")
     owner = str(options.get("owner") or login.get("username") or database)
@@ -92,12 +90,8 @@ def build_replacement(
     return ReplacementCluster({**manifest, "metadata": metadata, "spec": spec}, database, owner, tuple(warnings))
 
 
-def _as_dict(value: Any) -> dict[str, Any]:
-    return value if isinstance(value, dict) else {}
-
-
 def _clean_metadata(metadata: Mapping[str, Any], restore_id: str) -> tuple[Object, list[str]]:
-    annotations = _as_dict(metadata.get("annotations"))
+    annotations = fields.mapping(metadata, "annotations")
     remaining = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
     warnings = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
     # The finalizers applied to the old Cluster only.
@@ -106,20 +100,19 @@ def _clean_metadata(metadata: Mapping[str, Any], restore_id: str) -> tuple[Objec
 
 
 def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    bootstrap = _as_dict(spec.get("bootstrap"))
-    return next(
-        ((method, _as_dict(bootstrap[method])) for method in _BOOTSTRAP_METHODS if method in bootstrap), ("initdb", {})
-    )
+    bootstrap = fields.mapping(spec, "bootstrap")
+    method = next((name for name in _BOOTSTRAP_METHODS if name in bootstrap), "initdb")
+    return method, fields.mapping(bootstrap, method)
 
 
 def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
     """Return the user name and database name stored in an application Secret."""
-    data = next((_as_dict(obj.get("data")) for obj in secrets if obj["metadata"].get("name") == secret), {})
+    data = next((fields.mapping(obj, "data") for obj in secrets if obj["metadata"].get("name") == secret), {})
     login = {}
     for key in ("username", "dbname"):
         try:
             text = base64.b64decode(data.get(key, ""), validate=True).decode()
-        except (binascii.Error, TypeError, ValueError):
+        except (TypeError, ValueError):
             continue
         if text and text != "*":
             login[key] = text
@@ -128,7 +121,7 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
 
 def _locale_options(details: Mapping[str, Any]) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
-    original = _as_dict(details.get("properties"))
+    original = fields.mapping(details, "properties")
     if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
         return {}
     options = {"encoding": details["encoding"], "localeCollate": original["collate"], "localeCType": original["ctype"]}
@@ -145,21 +138,19 @@ def _drop_data_sources(method: str, options: Mapping[str, Any], spec: Object) ->
         yield "no longer a replica of another cluster"
     if spec.pop("externalClusters", None):
         yield "references to other clusters are removed (externalClusters)"
-    skipped = (
-        sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"}) if method == "initdb" else []
-    )
-    if skipped:
+    skipped = sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"})
+    if method == "initdb" and skipped:
         yield f"one-time bootstrap steps are not run again ({', '.join(skipped)})"
 
 
 def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
     """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
 
-    def new_name(holder: Mapping[str, Any]) -> str:
-        return f"{_RESTORE_SUFFIX.sub('', str(holder.get('serverName') or name))}-drkit-{restore_id}"
+    def new_name(settings: Mapping[str, Any]) -> str:
+        return f"{_RESTORE_SUFFIX.sub('', str(settings.get('serverName') or name))}-drkit-{restore_id}"
 
-    backup = _as_dict(spec.get("backup"))
-    store = _as_dict(backup.get("barmanObjectStore"))
+    backup = fields.mapping(spec, "backup")
+    store = fields.mapping(backup, "barmanObjectStore")
     if store:
         spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": new_name(store)}}
         yield _describe_rename(store, new_name(store), name)
@@ -167,8 +158,8 @@ def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
     if isinstance(plugins, list):
         spec["plugins"] = list(plugins)
         for index, plugin in enumerate(plugins):
-            if _as_dict(plugin).get("isWALArchiver") or _as_dict(plugin).get("name") == _BARMAN_PLUGIN:
-                parameters = _as_dict(plugin.get("parameters"))
+            if fields.at(plugin, "isWALArchiver") or fields.at(plugin, "name") == _BARMAN_PLUGIN:
+                parameters = fields.mapping(plugin, "parameters")
                 spec["plugins"][index] = {**plugin, "parameters": {**parameters, "serverName": new_name(parameters)}}
                 yield _describe_rename(parameters, new_name(parameters), name)
 
@@ -179,8 +170,8 @@ def _describe_rename(settings: Mapping[str, Any], new_name: str, name: str) -> s
 
 def postgres_major(cluster: Object) -> int | None:
     """Return the PostgreSQL major version of a Cluster, or None if its spec does not show it."""
-    spec = _as_dict(cluster.get("spec"))
-    from_catalog: object = _as_dict(spec.get("imageCatalogRef")).get("major")
+    spec = fields.mapping(cluster, "spec")
+    from_catalog: object = fields.at(spec, "imageCatalogRef", "major")
     if isinstance(from_catalog, int):
         return from_catalog
     tag = _MAJOR_IN_TAG.search(str(spec.get("imageName") or "").partition("@")[0])
@@ -196,7 +187,7 @@ def find_incompatibilities(cluster: Object, databases: Mapping[str, Mapping[str,
     reasons = []
     cluster_major = postgres_major(cluster)
     for name, details in sorted(databases.items()):
-        dump_major = int(str(_as_dict(details.get("versions")).get("postgresql", 0)).partition(".")[0])
+        dump_major = int(str(fields.mapping(details, "versions").get("postgresql", 0)).partition(".")[0])
         if cluster_major is not None and cluster_major < dump_major:
             reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
     needed = sum(int(details.get("disk_bytes") or 0) for details in databases.values())

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from drkit.restore.nodes.cluster_api import AdminApi
     from drkit.vault.vault import Vault, VaultReader
 
+    StepFunction = Callable[[StepCall], Mapping[str, Any] | None]
+
 
 class DatabaseRestore:
     """The ``RestoreWork`` that restores databases through connection strings.
@@ -77,12 +79,9 @@ class DatabaseRestore:
         with ExitStack() as stack:
             self._prefetch(stack, history)
             self._preflight(history)
-            yield {
-                database_plan.ROLES: StepAction(self._create_roles),
-                database_plan.CREATE: StepAction(self._create, CONCURRENCY_GROUPS[database_plan.CREATE]),
-                database_plan.LOAD: StepAction(self._load, CONCURRENCY_GROUPS[database_plan.LOAD]),
-                **post_load_actions(lambda call: self._target_database(call.step)),
-            }
+            yield _build_actions(
+                self._create_roles, self._create, self._load, lambda call: self._target_database(call.step)
+            )
 
     def _prefetch(self, stack: ExitStack, history: RestoreHistory) -> None:
         """Open the first archives, so that Borg connects while the preflight checks run."""
@@ -120,7 +119,7 @@ class DatabaseRestore:
             load_and_verify.create_roles(server, text, None if all_roles else needed, _on_refusal(call, self._plan))
             for server in servers.values()
         ]
-        return {"roles_made": [role for names in created for role in names]}
+        return {"roles_created": [role for names in created for role in names]}
 
     def _create(self, call: StepCall) -> None:
         for difference in load_and_verify.create_database(self._target_database(call.step)):
@@ -173,7 +172,7 @@ def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> 
 
 
 def _verify(call: StepCall, database: TargetDatabase) -> None:
-    fingerprint = database.source.details["proof"]
+    fingerprint = database.source.details["fingerprint"]
     # The journal masks secrets, even inside names.
     reported = {mask(name) for step in call.step.needs for name in call.results.get(step, {}).get("missing_data", ())}
     missing = [name for name in (*fingerprint["tables"], *fingerprint["sequences"]) if mask(name) in reported]
@@ -183,8 +182,13 @@ def _verify(call: StepCall, database: TargetDatabase) -> None:
     call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
 
 
-def post_load_actions(get_database: Callable[[StepCall], TargetDatabase]) -> dict[str, StepAction]:
-    """Return the actions that follow the load step, which are the same for every kind of server."""
+def _build_actions(
+    create_roles: StepFunction,
+    create: StepFunction,
+    load: StepFunction,
+    get_database: Callable[[StepCall], TargetDatabase],
+) -> dict[str, StepAction]:
+    """Return all database actions. Those that follow the load are the same for every kind of server."""
 
     def analyze(call: StepCall) -> None:
         database = get_database(call)
@@ -194,17 +198,16 @@ def post_load_actions(get_database: Callable[[StepCall], TargetDatabase]) -> dic
         for difference in load_and_verify.restore_properties(get_database(call), resumed=call.is_retry):
             call.warn(difference)
 
-    return {
-        database_plan.ANALYZE: StepAction(analyze, CONCURRENCY_GROUPS[database_plan.ANALYZE]),
-        database_plan.VERIFY: StepAction(
-            lambda call: _verify(call, get_database(call)), CONCURRENCY_GROUPS[database_plan.VERIFY]
-        ),
-        database_plan.RENAME_DATABASE: StepAction(
-            lambda call: load_and_verify.rename_database(get_database(call)),
-            CONCURRENCY_GROUPS[database_plan.RENAME_DATABASE],
-        ),
-        database_plan.SETTINGS: StepAction(apply_settings, CONCURRENCY_GROUPS[database_plan.SETTINGS]),
+    functions: dict[str, StepFunction] = {
+        database_plan.ROLES: create_roles,
+        database_plan.CREATE: create,
+        database_plan.LOAD: load,
+        database_plan.ANALYZE: analyze,
+        database_plan.VERIFY: lambda call: _verify(call, get_database(call)),
+        database_plan.RENAME_DATABASE: lambda call: load_and_verify.rename_database(get_database(call)),
+        database_plan.SETTINGS: apply_settings,
     }
+    return {name: StepAction(function, CONCURRENCY_GROUPS.get(name)) for name, function in functions.items()}
 
 
 class PodDatabaseSteps:
@@ -220,15 +223,10 @@ class PodDatabaseSteps:
 
     def actions(self) -> dict[str, StepAction]:
         """Return the actions by name."""
-        by_name = {
-            database_plan.ROLES: StepAction(self._create_roles),
-            database_plan.CREATE: StepAction(self._create, CONCURRENCY_GROUPS[database_plan.CREATE]),
-            database_plan.LOAD: StepAction(self._load, CONCURRENCY_GROUPS[database_plan.LOAD]),
-            **post_load_actions(self._target_database),
-        }
-        always = (database_plan.ANALYZE, database_plan.VERIFY)
+        by_name = _build_actions(self._create_roles, self._create, self._load, self._target_database)
+        also_for_clones = (database_plan.ANALYZE, database_plan.VERIFY)
         return {
-            f"{POD_PREFIX}{name}": action if name in always else unless_cloned(action)
+            f"{POD_PREFIX}{name}": action if name in also_for_clones else unless_cloned(action)
             for name, action in by_name.items()
         }
 
@@ -236,7 +234,9 @@ class PodDatabaseSteps:
         source = self._context.sources[call.step.details.source]
         text = read_globals(self._context.vaults[source.vault], source)
         server = self._destination(call, call.step.details_as(RolesDetails).cluster, "postgres")
-        return {"roles_made": load_and_verify.create_roles(server, text, None, _on_refusal(call, self._context.plan))}
+        return {
+            "roles_created": load_and_verify.create_roles(server, text, None, _on_refusal(call, self._context.plan))
+        }
 
     def _create(self, call: StepCall) -> None:
         database = self._target_database(call)

@@ -217,7 +217,7 @@ def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> li
 
 def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resumed: bool) -> list[str]:
     original, name = database.source.details["properties"], server.database
-    with database_session(server) as session, maintenance_session(server) as outside:
+    with database_session(server) as session, maintenance_session(server) as maintenance:
         current = system_catalog.read_properties(session)
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
         if current["owner"] == fetch_one(session, "select current_user")[0]:
@@ -225,7 +225,7 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
         refused = []
         for statement in statements:
             try:
-                _execute_in_encoding(statement, session, outside)
+                _execute_in_encoding(statement, session, maintenance)
             except StatementFailed as error:
                 refused.append(str(error))
         remaining = system_catalog.diff_properties(original, system_catalog.read_properties(session))
@@ -237,7 +237,7 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
 def _execute_in_encoding(statement: str, session: SqlSession, outside: SqlSession) -> None:
     """Run a statement inside the database, so that its text is stored in that database's encoding.
 
-    If the encoding cannot represent the statement, for example the database's own name, use the ``outside`` session.
+    If the encoding cannot represent the statement, for example the database's own name, use the maintenance session.
     """
     try:
         session.execute(statement)
@@ -357,7 +357,7 @@ class _DatabaseLoad:
             is_partial = self.resumed and find_marker(session)
             if not is_partial:
                 has_objects = self.resumed and system_catalog.list_user_objects(session)
-                if has_objects and not _differences(session, self.database, ()):
+                if has_objects and not fingerprints.compare_restored(session, self.database.source.details, ()):
                     return LoadResult()
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
@@ -426,7 +426,7 @@ def verify_database(database: TargetDatabase, missing: Collection[str] = ()) -> 
     def step(server: DatabaseServer, _: int) -> list[str]:
         restored = _staging_or_final(server)
         with database_session(restored) as session:
-            mismatches = _differences(session, database, missing)
+            mismatches = fingerprints.compare_restored(session, database.source.details, missing)
             warnings = fingerprints.compare_restored_views(session, database.source.details)
             if not mismatches:
                 mark_verified(session, server)
@@ -440,7 +440,3 @@ def verify_database(database: TargetDatabase, missing: Collection[str] = ()) -> 
         return warnings
 
     return retry_on_failover(database.destination, step)
-
-
-def _differences(session: ManagedSession, database: TargetDatabase, missing: Collection[str]) -> list[str]:
-    return fingerprints.compare_restored(session, database.source.details, missing)

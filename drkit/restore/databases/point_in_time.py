@@ -71,6 +71,8 @@ RECOVERED_FILES = cast("Vault", _RecoveredFiles())
 
 @dataclass(frozen=True)
 class _Choice:
+    """A WAL stream, its usable windows in order of preference, and its database names by source."""
+
     stream: str
     windows: list[RecoveryWindow]
     databases: dict[str, str]
@@ -115,7 +117,7 @@ class PointInTimeRecovery:
         return points
 
     def earlier_points(self) -> list[Point]:
-        """Return what interrupted restores have recovered."""
+        """Return the points that interrupted restores have recovered."""
         files = self._root.glob(f"*/{_DESCRIPTOR}")
         return [_as_point(TypeAdapter(Descriptor).validate_json(file.read_bytes())) for file in files]
 
@@ -193,25 +195,14 @@ class PointInTimeRecovery:
 
     def _recover(self, choice: _Choice, window: RecoveryWindow, *, physical: bool) -> Point:
         at, config = self._request.at, self._archive.config
-        cluster = next((e for e in config.continuous if isinstance(e, CnpgDatabase) and e.cnpg == choice.stream), None)
+        clusters = (entry for entry in config.continuous if isinstance(entry, CnpgDatabase))
+        cluster = next((entry for entry in clusters if entry.cnpg == choice.stream), None)
         with recover(self._archive, window, at) as recovered:
             scratch, time = recovered.scratch, format_timestamp(recovered.time)
             point = archive_names.new_point_id(recovered.time.astimezone(UTC))
             directory = self._root / f"{point}.{os.getpid()}"
             directory.mkdir(mode=0o700, parents=True)
-            with scratch.dsn("template1").connect() as session:
-                final_backup.reopen_all(session)
-                present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
-            databases = {f"database/{choice.stream}/{name}": name for name in present} if cluster else {}
-            sources = []
-            for source, name in {**choice.databases, **databases}.items():
-                if self._is_selected(source) and name in present:
-                    entry = self._dump(scratch, source, name, directory)
-                    # The planner recognizes the databases of CloudNativePG by this detail.
-                    instance = {"instance": RECOVERED} if cluster else {}
-                    sources.append(replace(entry, details={**entry.details, **instance}))
-                elif self._is_selected(source) and (self._request.only or not cluster):
-                    self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
+            sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
             details: dict[str, Any] = {"passwords": True}
             if physical and cluster and cluster.databases is None:
                 details["physical"] = _export_files(scratch, directory, window)
@@ -224,6 +215,26 @@ class PointInTimeRecovery:
         state.write_durably(directory / _DESCRIPTOR, TypeAdapter(Descriptor).dump_json(descriptor).decode())
         self._archive.reporter.note(f"{choice.stream}: recovered to {time}")
         return _as_point(descriptor)
+
+    def _dump_databases(
+        self, scratch: ScratchServer, choice: _Choice, directory: Path, time: str, *, is_cnpg: bool
+    ) -> list[SourceEntry]:
+        with scratch.dsn("template1").connect() as session:
+            final_backup.reopen_all(session)
+            present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+        databases = {f"database/{choice.stream}/{name}": name for name in present} if is_cnpg else {}
+        # The planner recognizes the databases of CloudNativePG by this detail.
+        instance = {"instance": RECOVERED} if is_cnpg else {}
+        sources = []
+        for source, name in {**choice.databases, **databases}.items():
+            if not self._is_selected(source):
+                continue
+            if name in present:
+                entry = self._dump(scratch, source, name, directory)
+                sources.append(replace(entry, details={**entry.details, **instance}))
+            elif self._request.only or not is_cnpg:
+                self.warnings.append(f"{source} did not exist at {time}, so its last dump is restored")
+        return sources
 
     def _dump(self, scratch: ScratchServer, source: str, database: str, directory: Path) -> SourceEntry:
         with scratch.dsn(database).connect() as session:

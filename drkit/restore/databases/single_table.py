@@ -89,7 +89,7 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
             after = f"{_require_count(sum(row_counts.values()))} insert into {_quote(new)} {rows};"
             dump.run_atomically(program, data, before=before, after=after + _protect(toc, table, _quote(new)))
         scan = TableScan(statement=f"copy {_quote(new)} to stdout")
-        session.scan([scan])
+        session.scan(scan)
         return fetch_one(session, find_new)[0], scan.rows
 
 
@@ -99,7 +99,7 @@ def _quote(name: Sequence[str]) -> str:
 
 def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, ...], int]:
     """Return the recorded row count of the table, or of each of its partitions."""
-    tables = source.details["proof"]["tables"]
+    tables = source.details["fingerprint"]["tables"]
     counts = {
         split_identifiers(key): table["rows"]
         for key, table in tables.items()
@@ -149,7 +149,7 @@ def _columns(toc: Toc, table: TocEntry) -> dict[str, str]:
 
 
 def _list_items(statement: str) -> Iterator[str]:
-    """Yield the comma-separated items of the first parenthesis."""
+    """Yield the comma-separated items inside the first pair of parentheses."""
     depth, item = 0, ""
     for token in _TOKEN.findall(statement):
         if depth == 1 and token in (",", ")"):

@@ -5,7 +5,7 @@ which the next restore replaces. A target database that already exists and is em
 instead. If PostgreSQL refuses that, it is loaded in sections, and holds a marker until it is verified.
 
 Sessions can outlive the attempt that opened them: a command in a pod runs until the API server notices that its client
-is gone, and PostgreSQL waits two hours by default (``tcp_keepalives_idle``). Each session therefore carries the restore
+exited, and PostgreSQL waits two hours by default (``tcp_keepalives_idle``). Each session therefore carries the restore
 id in its ``application_name``. Only one attempt of a restore runs at a time, so it can safely terminate sessions with
 its own id. Other sessions are only reported.
 """

@@ -1,4 +1,4 @@
-"""Connections to a target database, and the preflight checks for restoring into it."""
+"""Connections to a target database, its preflight checks, and retries on the new primary after a failover."""
 
 from __future__ import annotations
 
@@ -100,10 +100,8 @@ def require_empty(session: SqlSession, server: DatabaseServer) -> None:
 
 
 def _check_encoding(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    actual, expected = (
-        str(fetch_one(session, "select pg_catalog.getdatabaseencoding()")[0]),
-        database.source.details["encoding"],
-    )
+    actual = str(fetch_one(session, "select pg_catalog.getdatabaseencoding()")[0])
+    expected = database.source.details["encoding"]
     if actual not in (expected, "UTF8"):
         raise PreflightFailed(
             f"{server.display_name} has the encoding {actual}, the dump is in {expected}",

@@ -1,5 +1,7 @@
 """One attempt at a restore: lock the target, read the journal, run the remaining steps, write the report.
 
+If an archive is unreadable, ``VaultFallback`` repeats the preflight or the step with another vault's copy.
+
 This module also decides which earlier restore ``--resume`` and ``--destroy`` refer to. Those functions take the
 target's readable journals, newest first. A later partial restore never hides one that creates servers.
 """
@@ -192,8 +194,10 @@ def find_destroyable(restores: Sequence[PreviousRestore]) -> PreviousRestore | N
     An older successful restore is never chosen, so running ``--destroy`` twice cannot delete the live cluster.
     """
     rebuilds = [previous for previous in restores if _creates_servers(previous[1])] or list(restores[:1])
-    if not rebuilds or not rebuilds[0][1].removed:
-        return rebuilds[0] if rebuilds else None
+    if not rebuilds:
+        return None
+    if not rebuilds[0][1].removed:
+        return rebuilds[0]
     return next((previous for previous in rebuilds if is_incomplete(previous[1])), rebuilds[0])
 
 
@@ -206,7 +210,9 @@ def find_conflicting(restores: Iterable[PreviousRestore]) -> PreviousRestore | N
 
 def is_incomplete(history: RestoreHistory) -> bool:
     """Return whether a restore, or its deletion, was started but not completed."""
-    return history.destroyed and not history.removed if history.finished else bool(history.steps)
+    if history.finished:
+        return history.destroyed and not history.removed
+    return bool(history.steps)
 
 
 def _creates_servers(history: RestoreHistory) -> bool:

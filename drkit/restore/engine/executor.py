@@ -266,9 +266,10 @@ class PlanExecutor:
     def _warn_of_failures(self, failed: Mapping[str, BaseException], running: Iterable[Step]) -> None:
         """Report failures immediately if other steps are still running and would delay the final error."""
         others = ", ".join(step.id for step in running)
-        for step, error in failed.items() if others else ():
-            message = error.message if isinstance(error, DrkitError) else type(error).__name__
-            self._reporter.warn(f"{step}: {message}; waiting for the running steps to finish: {others}")
+        if not others:
+            return
+        for step, error in failed.items():
+            self._reporter.warn(f"{step}: {_error_message(error)}; waiting for the running steps to finish: {others}")
 
     def _run_step(self, step: Step) -> Mapping[str, Any]:
         self._attempt.write(step=step.id, status=journal.STARTED)
@@ -279,8 +280,7 @@ class PlanExecutor:
             if self._stops_all(step):
                 self._failed.set()
             status = journal.INTERRUPTED if process.is_stopping() else journal.FAILED
-            message = error.message if isinstance(error, DrkitError) else type(error).__name__
-            self._attempt.write(step=step.id, status=status, error=message)
+            self._attempt.write(step=step.id, status=status, error=_error_message(error))
             raise
         self._attempt.write(step=step.id, status=journal.DONE, result=result, unrestored=call.unrestored)
         return result
@@ -312,6 +312,10 @@ class PlanExecutor:
         with self._reporter.task(step.id) as task:
             call = StepCall(step, self._attempt, is_retry=is_retry, results=dict(self._results), task=task)
             return call, dict(self._actions[step.action].run(call) or {})
+
+
+def _error_message(error: BaseException) -> str:
+    return error.message if isinstance(error, DrkitError) else type(error).__name__
 
 
 def combine_errors(errors: Mapping[str, BaseException]) -> BaseException:

@@ -105,7 +105,7 @@ class RestoreHistory:
     @property
     def point_ids(self) -> frozenset[str]:
         """The ids of the recovery points that the restore reads."""
-        return frozenset(str(source["point"]) for source in self.plan.get("draws_on") or ())
+        return frozenset(str(source["point"]) for source in self.plan.get("sources") or ())
 
     @property
     def expires(self) -> str:

@@ -15,7 +15,7 @@ from drkit.points import archive_names
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from drkit.restore.engine.restore_report import RestoreEstimate, RestoreReport, StepReport
     from drkit.restore.engine.step_graph import RestorePlan
@@ -39,15 +39,15 @@ _TENTHS_BELOW_SECONDS = 10.0
 _CRITICAL_MARK = "*"
 
 
-def render_html(report: RestoreReport, kinds: Mapping[str, str]) -> str:
-    """Render a report as an HTML page. ``kinds`` maps each action to the category that colors its bars."""
+def render_html(report: RestoreReport) -> str:
+    """Render a report as an HTML page."""
     title, footer = f"Restore to {report.plan.target}", f"drkit, restore {report.restore}"
-    return html_document(title, _STYLE, _Page(report, kinds).body(), footer)
+    return html_document(title, _STYLE, _Page(report).body(), footer)
 
 
 class _Page:
-    def __init__(self, report: RestoreReport, kinds: Mapping[str, str]) -> None:
-        self._report, self._kinds = report, kinds
+    def __init__(self, report: RestoreReport) -> None:
+        self._report = report
 
     def body(self) -> Iterator[str]:
         yield from self._summary()
@@ -82,12 +82,12 @@ class _Page:
     def _chart(self) -> Iterator[str]:
         report = self._report
         yield '<h2>Timeline</h2>\n<figure>\n<div class="scroll" tabindex="0">'
-        yield render_waterfall(report, self._kinds)
+        yield render_waterfall(report)
         yield '</div>\n<figcaption><ul class="legend">'
         runs = (*report.steps, *report.aborted)
-        present = {self._kinds.get(run.action, OTHER) for run in runs}
-        for kind in (name for name in (*dict.fromkeys(self._kinds.values()), OTHER) if name in present):
-            yield f'<li><i class="{kind}"></i>{kind}</li>'
+        present = {ACTION_CATEGORIES.get(run.action, OTHER) for run in runs}
+        for category in (name for name in (*dict.fromkeys(ACTION_CATEGORIES.values()), OTHER) if name in present):
+            yield f'<li><i class="{category}"></i>{category}</li>'
         yield '<li><i class="critical"></i>◆ on the critical path</li>'
         if report.aborted:
             yield '<li><i class="hatched"></i>interrupted</li>'
@@ -109,7 +109,7 @@ class _Page:
         report = self._report
         sources = [
             (source.source, source.point, format_age(source.age), format_size(source.size))
-            for source in report.plan.draws_on
+            for source in report.plan.sources
         ]
         yield from html_table("Sources", (("source", 0), ("recovery point", 0), ("age", 1), ("size", 1)), sources)
         runs = sorted((*report.steps, *report.aborted), key=lambda run: run.began)
@@ -141,17 +141,17 @@ class _Page:
             yield from html_table("Attempts", headings, attempts)
 
 
-def render_waterfall(report: RestoreReport, kinds: Mapping[str, str]) -> str:
+def render_waterfall(report: RestoreReport) -> str:
     """Render an SVG waterfall chart with one bar for each run of a step and the critical path marked.
 
     The page's stylesheet supplies the colors, for both light and dark mode.
     """
-    return "\n".join(_Waterfall(report, kinds).lines())
+    return "\n".join(_Waterfall(report).lines())
 
 
 class _Waterfall:
-    def __init__(self, report: RestoreReport, kinds: Mapping[str, str]) -> None:
-        self._report, self._kinds = report, kinds
+    def __init__(self, report: RestoreReport) -> None:
+        self._report = report
         self._axis = TimeAxis(report.attempts, _BARS_LEFT, _BARS_RIGHT)
         runs = sorted((*report.steps, *report.aborted), key=lambda run: run.began)
         self._rows = {step: row for row, step in enumerate(dict.fromkeys(run.id for run in runs))}
@@ -169,7 +169,7 @@ class _Waterfall:
             f'<desc id="waterfall-text">{len(self._rows)} steps in {format_duration(self._report.seconds)}; '
             "the same figures are in the table of steps.</desc>"
         )
-        yield f"<defs>{_hatching('pause', 'hatch')}{_hatching('cut', 'hatch bad')}</defs>"
+        yield f"<defs>{_hatching('pause', 'hatch')}{_hatching('aborted', 'hatch bad')}</defs>"
         yield from self._bands()
         yield from self._scale()
         yield from self._labels()
@@ -216,13 +216,13 @@ class _Waterfall:
                 f"{mark}{escape_html(name)}<title>{escape_html(step)}</title></text>"
             )
             text = format_duration(durations[step]) if step in durations else "not done"
-            yield f'<text class="took" x="{_WIDTH - 8:g}" y="{y + 4:g}" text-anchor="end">{text}</text>'
+            yield f'<text class="duration" x="{_WIDTH - 8:g}" y="{y + 4:g}" text-anchor="end">{text}</text>'
 
     def _bar(self, run: StepReport) -> Iterator[str]:
         y = _TOP + self._rows[run.id] * _ROW_HEIGHT + (_ROW_HEIGHT - _BAR_HEIGHT) / 2
         left, width = self._span(run)
         done = run.completed
-        classes = ["bar", self._kinds.get(run.action, OTHER)]
+        classes = ["bar", ACTION_CATEGORIES.get(run.action, OTHER)]
         classes += ["critical"] if done and run.id in self._report.critical.steps else []
         shape = f'x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{_BAR_HEIGHT:g}" rx="2"'
         yield f'<g class="run"><rect class="{" ".join(classes)}" {shape}/>'
@@ -269,7 +269,7 @@ def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: 
     """Return the lines that ``--plan`` prints. ``brief`` leaves out the estimate and dependencies of each step."""
     mode = "" if restore_plan.mode == "databases" else f", mode {restore_plan.mode},"
     lines = [f"restore to {restore_plan.target}{mode} uses:"]
-    rows = [[printable(source.source), source.point, format_age(source.age)] for source in restore_plan.draws_on]
+    rows = [[printable(source.source), source.point, format_age(source.age)] for source in restore_plan.sources]
     lines += format_table(["SOURCE", "POINT", "AGE"], rows)
     lines += [f"warning: {printable(warning)}" for warning in restore_plan.warnings]
     rows = [
@@ -370,5 +370,5 @@ def save_report(report: RestoreReport) -> Path:
     serialized = json.dumps(report.as_json(), indent=2, ensure_ascii=False)
     state.write_durably(path.with_suffix(".json"), mask(serialized) + "\n")
     state.write_durably(path.with_suffix(".txt"), mask("\n".join(format_report(report))) + "\n")
-    state.write_durably(path, mask(render_html(report, ACTION_CATEGORIES)))
+    state.write_durably(path, mask(render_html(report)))
     return path

@@ -26,7 +26,7 @@ KILLED = "killed"
 DIFFERING_OBJECTS = "differing_objects"
 """The key under which a step's result counts the Kubernetes objects that differ from the backup."""
 UNVERIFIED = "unverified"
-"""The key under which a step's result names a source that it restored, but could not show to match the backup."""
+"""The key under which a step's result names a source that it restored, but could not verify against the backup."""
 
 _NEAREST_SAMPLES = 5
 """An estimate is the median of this many earlier runs: the closest in size, then the newest."""
@@ -126,7 +126,7 @@ class RestoreReport:
     @property
     def point(self) -> str:
         """The newest recovery point that the restore read."""
-        return max((source.point for source in self.plan.draws_on), default="")
+        return max((source.point for source in self.plan.sources), default="")
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -136,19 +136,19 @@ class RestoreReport:
             "request": self.plan.as_json()["request"],
             "started": self.started,
             "point": self.point,
-            "draws_on": [asdict(source) for source in self.plan.draws_on],
-            "proofs_equal": self.verified,
+            "sources": [asdict(source) for source in self.plan.sources],
+            "verified": self.verified,
             "partial": [asdict(item) for item in self.unrestored],
             "differing_objects": self.differing_objects,
             "unverified": list(self.unverified),
             "rto_seconds": self.seconds,
-            "roles_made": list(self.roles_created),
+            "roles_created": list(self.roles_created),
             "warnings": list(self.warnings),
             "notes": list(self.notes),
             "reissue": list(self.reissue),
             "old_records": [{**asdict(record), "values": list(record.values)} for record in self.old_records],
             "steps": [{**asdict(step), "critical": step.id in self.critical.steps} for step in self.steps],
-            "cut_short": [asdict(step) for step in self.aborted],
+            "aborted": [asdict(step) for step in self.aborted],
             "critical_path": {"steps": list(self.critical.steps), "seconds": self.critical.seconds},
             "attempts": [asdict(attempt) for attempt in self.attempts],
         }
@@ -157,19 +157,19 @@ class RestoreReport:
 def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) -> RestoreReport:
     """Build the report of a finished or unfinished restore. The history must contain an attempt."""
     by_attempt = _split_by_attempt(history)
-    first = _parse_time(by_attempt[0][0]["at"])
+    first = datetime.fromisoformat(by_attempt[0][0]["at"])
     attempts: list[AttemptReport] = []
     runs: list[StepReport] = []
     steps_by_id = {step.id: step for step in plan.steps}
     for records in by_attempt:
-        number, began = len(attempts) + 1, round((_parse_time(records[0]["at"]) - first).total_seconds(), 3)
+        number, began = len(attempts) + 1, round((datetime.fromisoformat(records[0]["at"]) - first).total_seconds(), 3)
         attempt_runs = _collect_runs(records, steps_by_id, number, began)
         runs += attempt_runs
         seconds = max((record.get("since", 0.0) for record in records), default=0.0)
         attempts.append(AttemptReport(number, records[0]["at"], began, seconds, _attempt_status(records, attempt_runs)))
     done = sorted((run for run in runs if run.completed), key=lambda run: run.began)
     messages = _StepMessages(history.records)
-    roles = [role for result in history.results.values() for role in result.get("roles_made", ())]
+    roles = [role for result in history.results.values() for role in result.get("roles_created", ())]
     return RestoreReport(
         plan=plan,
         restore=restore_id,
@@ -198,10 +198,6 @@ def _split_by_attempt(history: RestoreHistory) -> list[list[dict[str, Any]]]:
         elif attempts:
             attempts[-1].append(record)
     return attempts
-
-
-def _parse_time(text: str) -> datetime:
-    return datetime.fromisoformat(text)
 
 
 def _collect_runs(

@@ -14,7 +14,15 @@ Role = Literal["server", "agent"]
 
 @dataclass(frozen=True, kw_only=True)
 class StepDetails:
-    """The source that a step reads, if any, and its size in bytes, which estimates are based on."""
+    """The typed arguments of an action. They appear in journals and plans, so they must not contain secrets.
+
+    Derive new types directly from this class, in this module: the journal stores the class name. Options that apply to
+    all steps belong in ``RestoreRequest``.
+
+    Attributes:
+        source: the source that the step reads, if any.
+        size: the source's size in bytes, which estimates are based on.
+    """
 
     source: str = ""
     size: int = 0
@@ -44,7 +52,7 @@ class PendingDataDetails(StepDetails):
     services: tuple[str, ...] = ()
     """The Services (``NAMESPACE/NAME``) of the workloads that get a dump."""
     replaced_volumes: tuple[str, ...] = ()
-    """The PersistentVolumes that must not come back, so that their claims get new ones."""
+    """The PersistentVolumes that are not restored, so that their claims get new ones."""
 
     @property
     def claims(self) -> frozenset[tuple[str, str]]:

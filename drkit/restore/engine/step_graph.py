@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -57,7 +58,7 @@ class RestorePlan:
 
     target: str
     steps: tuple[Step, ...]
-    draws_on: tuple[PlannedSource, ...]
+    sources: tuple[PlannedSource, ...]
     warnings: tuple[str, ...] = ()
     mode: str = "databases"
     """One of ``etcd``, ``manifests``, ``partial`` and ``databases``."""
@@ -87,7 +88,7 @@ def parse_plan(document: Mapping[str, Any]) -> RestorePlan:
         return RestorePlan(
             document["target"],
             tuple(_parse_step(step) for step in document["steps"]),
-            tuple(PlannedSource(**source) for source in document["draws_on"]),
+            tuple(PlannedSource(**source) for source in document["sources"]),
             tuple(document["warnings"]),
             mode=document["mode"],
             request=_parse_value(RestoreRequest, document["request"]),
@@ -121,13 +122,13 @@ def _adapter(kind: type) -> TypeAdapter[Any]:
 def validate_steps(steps: Sequence[Step]) -> None:
     """Raise ``ValueError`` on a duplicate id, an unknown dependency or a dependency cycle."""
     ids = [step.id for step in steps]
-    duplicates = sorted({step for step in ids if ids.count(step) > 1}) if len(set(ids)) < len(ids) else []
+    duplicates = sorted(step for step, count in Counter(ids).items() if count > 1)
     if duplicates:
         raise ValueError(f"steps with the same id: {', '.join(duplicates)}")
     unknown = sorted({need for step in steps for need in step.needs} - set(ids))
     if unknown:
         raise ValueError(f"unknown dependencies: {', '.join(unknown)}")
-    cycle = {step.id for step in steps} - {step.id for step in sort_steps(steps)}
+    cycle = set(ids) - {step.id for step in sort_steps(steps)}
     if cycle:
         raise ValueError(f"dependency cycle: {', '.join(sorted(cycle))}")
 

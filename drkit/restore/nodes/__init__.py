@@ -1,1 +1,1 @@
-"""Turning new machines into k3s nodes: rewrite the configuration, restore the datastore, start and join."""
+"""Provisioning servers and turning them into k3s nodes: configure, restore the datastore, start and join."""

@@ -1,4 +1,4 @@
-"""Admin access to the restored cluster's API, and the requests that bring its nodes and workloads up.
+"""Admin access to the restored cluster's API: bring up its nodes and workloads, and report failed image pulls.
 
 The admin credentials are read over SSH and kept in memory only.
 """
@@ -9,10 +9,11 @@ import threading
 import time
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.operations import patch_if_exists, perform_operation
@@ -124,8 +125,7 @@ def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple
 
 def read_restore_id(api: KubeApi) -> str:
     """Return the id of the restore that created the cluster, or an empty string."""
-    record = get_if_exists(api, stale_objects.RESTORE_RECORD_PATH)
-    return "" if record is None else str((record.get("data") or {}).get("restore", ""))
+    return fields.text(get_if_exists(api, stale_objects.RESTORE_RECORD_PATH), "data", "restore")
 
 
 def require_restored_datastore(api: KubeApi, backup_time: datetime) -> None:
@@ -183,13 +183,10 @@ def resume_workloads(api: KubeApi) -> list[str]:
     resumed = []
     for kind in order:
         for workload in _list_objects(api, kind):
-            change = unannotate_patch(workload) if is_deployment_replica_set(workload) else resume_patch(workload)
+            is_owned = is_deployment_replica_set(workload)
+            patch = unannotate_patch(workload) if is_owned else resume_patch(workload)
             namespace, name = workload["metadata"]["namespace"], workload["metadata"]["name"]
-            if (
-                change is not None
-                and patch_if_exists(api, kind.object_path(namespace, name), change)
-                and not is_deployment_replica_set(workload)
-            ):
+            if patch is not None and patch_if_exists(api, kind.object_path(namespace, name), patch) and not is_owned:
                 resumed.append(f"{kind.kind} {namespace}/{name}")
     return resumed
 
@@ -205,14 +202,7 @@ def set_labels(api: KubeApi, node: str, labels: Mapping[str, str]) -> None:
         raise RestoreFailed(f"node {node} not found", "check that k3s is running on it: journalctl -u k3s-agent")
 
 
-def wait_for_nodes(
-    api: KubeApi,
-    names: Iterable[str],
-    seconds: float,
-    *,
-    network: bool = True,
-    pause: Callable[[float], None] = process.pause,
-) -> None:
+def wait_for_nodes(api: KubeApi, names: Iterable[str], seconds: float, *, network: bool = True) -> None:
     """Wait up to ``seconds`` until the named nodes exist and are ready.
 
     Old nodes with the same names must already be deleted; see ``remove_stale_objects``.
@@ -225,16 +215,13 @@ def wait_for_nodes(
     """
     expected = list(names)
     deadline = time.monotonic() + seconds
-    while True:
-        unready = _unready_nodes(api, expected, network=network)
-        if not unready:
-            return
+    while unready := _unready_nodes(api, expected, network=network):
         if time.monotonic() > deadline:
             raise RestoreFailed(
                 f"after {seconds:.0f} s these nodes are not ready: {', '.join(unready)}",
                 "check the logs on these nodes: journalctl -u k3s, or -u k3s-agent",
             )
-        pause(_POLL_SECONDS)
+        process.pause(_POLL_SECONDS)
 
 
 def _unready_nodes(api: KubeApi, names: Iterable[str], *, network: bool) -> list[str]:
@@ -252,7 +239,7 @@ def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
         network: if false, also accept a node that is only waiting for the pod network. The kubelet reports that in the
             condition's message (k8s.io/kubernetes, pkg/kubelet/kubelet.go).
     """
-    conditions = ((node or {}).get("status") or {}).get("conditions") or []
+    conditions = fields.items(node, "status", "conditions")
     ready = [condition for condition in conditions if condition.get("type") == "Ready"]
     return any(
         condition.get("status") == "True" or (not network and str(condition.get("message", "")).startswith(_NO_NETWORK))
@@ -260,7 +247,6 @@ def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
     )
 
 
-def list_items(api: KubeApi, path: str) -> Sequence[dict[str, Any]]:
+def list_items(api: KubeApi, path: str) -> Sequence[Object]:
     """Return the items of all pages of a list request."""
-    pages: Iterable[dict[str, Any]] = api.pages(path)
-    return [item for page in pages for item in page["items"]]
+    return [item for page in api.pages(path) for item in page["items"]]

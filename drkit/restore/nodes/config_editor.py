@@ -92,14 +92,7 @@ class K3sConfigEditor:
 
     def text(self, key: str) -> str:
         """Return the effective value as a string, with list items joined by commas."""
-        effective = self.value(key)
-        return (
-            ""
-            if effective is None
-            else str(effective).lower()
-            if isinstance(effective, bool)
-            else ",".join(as_list(effective))
-        )
+        return ",".join(as_list(self.value(key)))
 
     def is_enabled(self, key: str) -> bool:
         return self.text(key) in {"true", "1", "t"}
@@ -197,7 +190,9 @@ class K3sConfigEditor:
             return line
         before = match[2].strip().strip("'\"")
         after = self._variable(match[1], before)
-        return line if after == before else "" if after is None else f"{match[1]}={_quote(after)}\n"
+        if after == before:
+            return line
+        return "" if after is None else f"{match[1]}={_quote(after)}\n"
 
     def _variable(self, name: str, value: str) -> str | None:
         """Return the new value of an environment variable, or None if it was removed."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY
-from drkit.cluster.kube import kubeconfig
+from drkit.cluster.kube import fields, kubeconfig
 from drkit.cluster.nodes.file_archive import NodeFile
 from drkit.common import process, tar
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
@@ -138,21 +138,20 @@ def write_marker(node: Node, restore_id: str) -> None:
     Raises:
         TargetNotEmpty: another restore owns the machine, or k3s has run on it before.
     """
-    text = json.dumps({"restore": restore_id})
-    result = node.run(
-        ["sh", "-c", _WRITE_MARKER_SCRIPT, "sh", MARKER_PATH, text, k3s.DATA_DIRECTORY], deadline=_COMMAND_SECONDS
-    )
+    result = _run_marker_script(node, _WRITE_MARKER_SCRIPT, restore_id)
     _check_marker_result(node, restore_id, result, "cannot write the restore marker")
 
 
 def require_unclaimed(node: Node, restore_id: str) -> None:
     """Raise ``TargetNotEmpty`` if ``write_marker`` would reject the machine, without changing anything."""
-    text = json.dumps({"restore": restore_id})
-    result = node.run(
-        ["sh", "-c", _READ_MARKER_SCRIPT, "sh", MARKER_PATH, text, k3s.DATA_DIRECTORY], deadline=_COMMAND_SECONDS
-    )
+    result = _run_marker_script(node, _READ_MARKER_SCRIPT, restore_id)
     if result.status != 0 or result.stdout:
         _check_marker_result(node, restore_id, result, "cannot read the restore marker")
+
+
+def _run_marker_script(node: Node, script: str, restore_id: str) -> process.Completed:
+    marker = json.dumps({"restore": restore_id})
+    return node.run(["sh", "-c", script, "sh", MARKER_PATH, marker, k3s.DATA_DIRECTORY], deadline=_COMMAND_SECONDS)
 
 
 def _check_marker_result(node: Node, restore_id: str, result: process.Completed, failure: str) -> None:
@@ -209,17 +208,18 @@ def write_user_credentials(node: Node, setup: NodeSetup) -> None:
         run_script(node, UNPACK_SCRIPT, stdin=pack_files(files))
 
 
-def private_file(text: str) -> NodeFile:
-    """Return the text as a file that only root can read."""
-    return NodeFile(text.encode())
+def write_private_files(node: Node, texts: Mapping[str, str]) -> None:
+    """Write text files, given by absolute path, that only root can read."""
+    run_script(node, UNPACK_SCRIPT, stdin=pack_files({path: NodeFile(text.encode()) for path, text in texts.items()}))
 
 
 def pack_files(files: Mapping[str, NodeFile], private: Sequence[str] = ()) -> bytes:
     """Return a tar archive of files given by absolute path. The ``private`` directories get mode 0700."""
     blocks: list[bytes] = []
     writer = tar.TarWriter(blocks.append)
-    for directory in private if any(path.startswith(tuple(private)) for path in files) else ():
-        writer.add(tar.TarEntry(directory.strip("/"), tar.EntryType.DIRECTORY, mode=0o700))
+    if any(path.startswith(tuple(private)) for path in files):
+        for directory in private:
+            writer.add(tar.TarEntry(directory.strip("/"), tar.EntryType.DIRECTORY, mode=0o700))
     for path in sorted(files):
         writer.add(tar.TarEntry(path.strip("/"), mode=files[path].mode), files[path].content)
     writer.close()
@@ -355,10 +355,8 @@ def is_compatible(installed: str, original: str) -> bool:
 
     Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
     """
-    matches = [re.match(r"v?(\d+)\.(\d+)\.(\d+)", version) for version in (installed, original)]
-    if None in matches:
+    new, old = fields.parse_version(installed), fields.parse_version(original)
+    if new is None or old is None:
         return installed == original
-    (major, minor, patch), (old_major, old_minor, old_patch) = (
-        tuple(map(int, match.groups())) for match in matches if match
-    )
+    (major, minor, patch), (old_major, old_minor, old_patch) = new, old
     return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

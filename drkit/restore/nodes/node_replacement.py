@@ -44,6 +44,11 @@ class OldNode:
     external: tuple[str, ...] = ()
     files: Mapping[str, NodeFile] = field(default_factory=dict, repr=False)
 
+    @property
+    def contents(self) -> dict[str, bytes]:
+        """The content of each file, by path."""
+        return {path: file.content for path, file in self.files.items()}
+
 
 @dataclass(frozen=True)
 class NewNode:
@@ -136,11 +141,6 @@ def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, No
     )
 
 
-def join_addresses(addresses: Iterable[str]) -> str:
-    """Format addresses as the value of a k3s setting."""
-    return ",".join(addresses)
-
-
 def address_replacer(moved: Mapping[str, str]) -> Callable[[str], str]:
     """Return a function that replaces old IP addresses in a text, matching complete addresses only."""
     if not moved:
@@ -183,7 +183,7 @@ def is_stale_token(configured: str, token: str) -> bool:
 def _token_files(
     old: OldNode, machine: NewNode, token: str, settings: k3s.K3sSettings, editor: K3sConfigEditor
 ) -> dict[str, NodeFile]:
-    """Return the token files that the archive cannot supply. k3s exits without them, whatever ``token`` says."""
+    """Return the token files that the archive cannot supply. k3s exits without them, even if ``token`` is set."""
     restored = {}
     if path := editor.text("token-file"):
         archived = old.files[path].content.decode(errors="replace") if path in old.files else ""
@@ -205,9 +205,8 @@ def _restore_referenced(
     restored, notes = {}, []
     for path in sorted(referenced.present):
         restored[path] = file = files[path]
-        content = address_replacer(moved)(file.content.decode(errors="surrogateescape")).encode(
-            errors="surrogateescape"
-        )
+        text = file.content.decode(errors="surrogateescape")
+        content = address_replacer(moved)(text).encode(errors="surrogateescape")
         if content != file.content and b"\0" not in content:
             restored[path] = replace(file, content=content)
             notes.append(f"{path} now uses the new addresses")
@@ -253,11 +252,9 @@ def describe_skipped_files(old: OldNode, restored: Mapping[str, NodeFile]) -> li
     skipped = [
         path for path in old.files if path not in restored and not any(part in path for part in _K3S_MANAGED_PATHS)
     ]
-    return (
-        [f"not restored: {', '.join(sorted(skipped))} (drkit restore --only server-files --into DIR)"]
-        if skipped
-        else []
-    )
+    if not skipped:
+        return []
+    return [f"not restored: {', '.join(sorted(skipped))} (drkit restore --only server-files --into DIR)"]
 
 
 def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]) -> str:
@@ -271,7 +268,7 @@ def find_cluster_token(servers: Iterable[OldNode], bootstrap_keys: Iterable[str]
     """
     keys, has_token = set(bootstrap_keys), False
     for server in servers:
-        settings = k3s.parse_settings({path: file.content for path, file in server.files.items()})
+        settings = k3s.parse_settings(server.contents)
         file = server.files.get(f"{settings.server_directory}/token")
         for token in (file.content.decode(errors="replace").strip() if file else "", settings.token):
             if token and bootstrap_key_for(token) in keys:

@@ -117,18 +117,14 @@ class NodeSetups:
 
     def settings(self) -> k3s.K3sSettings:
         """Return the k3s settings of the node that the first server replaces."""
-        return k3s.parse_settings(
-            {path: file.content for path, file in self.old_nodes()[self._machines.first].files.items()}
-        )
+        return k3s.parse_settings(self.old_nodes()[self._machines.first].contents)
 
     def missing_files(self) -> list[str]:
         """Return a warning for each file that a node's settings refer to but that was not backed up."""
         warnings = []
         for name, old in self.old_nodes().items():
-            contents = {path: file.content for path, file in old.files.items()}
-            missing = referenced_files.find_referenced_files(
-                contents, install_k3s.UNITS[self._planned[name].role]
-            ).missing
+            unit = install_k3s.UNITS[self._planned[name].role]
+            missing = referenced_files.find_referenced_files(old.contents, unit).missing
             warnings += [referenced_files.missing_message(old.name, reference.path) for reference in missing]
         return warnings
 
@@ -244,11 +240,10 @@ class NodeSteps:
         cnpg_clusters = [parse_cluster_name(name) for name in pending.clusters]
         backup_time = datetime.fromisoformat(self._context.sources[DATASTORE].ended)
         cluster_api.require_restored_datastore(api, backup_time)
-        claims = list_items(api, cnpg_recreate.CLAIMS.path)
+        claims = list_items(api, stale_objects.CLAIMS.path)
         cnpg_claims = frozenset(
             claim for postgres in cnpg_clusters for claim in cnpg_recreate.find_cluster_claims(postgres, claims)
         )
-        restored_claims = pending.claims
         request = stale_objects.CleanupRequest(
             restore=call.restore,
             backup_time=backup_time,
@@ -256,20 +251,19 @@ class NodeSteps:
             hosts=(*database_hosts(self._context), *pending.services),
             replaced_volumes=frozenset(pending.replaced_volumes),
             nodes=frozenset(self._machines.machine(name, call).name for name in self._machines.planned),
-            restored_claims=restored_claims,
+            restored_claims=pending.claims,
         )
         cleanup = cluster_api.remove_stale_objects(api, request)
         for volume in cleanup.lost:
-            if (volume.namespace, volume.claim) in restored_claims:
+            if (volume.namespace, volume.claim) in pending.claims:
                 continue
             users = f", used by {', '.join(volume.used_by)}" if volume.used_by else ""
             call.warn(f"the volume {volume.namespace}/{volume.claim} will be empty{users}")
         for message in cleanup.warnings:
             call.warn(message)
         for postgres in cnpg_clusters:
-            for warning in cnpg_recreate.remove_old_cluster(
-                api, postgres, planned_databases(self._context, postgres), call.restore
-            ):
+            databases = planned_databases(self._context, postgres)
+            for warning in cnpg_recreate.remove_old_cluster(api, postgres, databases, call.restore):
                 call.warn(f"{postgres}: {warning}")
 
     def _start(self, call: StepCall) -> None:
@@ -288,10 +282,10 @@ class NodeSteps:
         for name, node in nodes.items():
             cluster_api.set_labels(api, node, self._setups.for_node(name, call).labels)
         first = self._machines.first
-        path, address = self._setups.for_node(first, call).kubeconfig, self._machines.server(first, call).address
-        port = self._setups.for_node(first, call).settings.api_port
+        setup = self._setups.for_node(first, call)
+        url = f"https://{self._machines.server(first, call).address}:{setup.settings.api_port}"
         call.note(
-            f"the new kubeconfig is {path} on {nodes[first]}; from other machines, use the server https://{address}:{port}"
+            f"the new kubeconfig is {setup.kubeconfig} on {nodes[first]}; from other machines, use the server {url}"
         )
 
     def _wait_for_nodes(self, call: StepCall, nodes: Iterable[str]) -> None:
@@ -313,7 +307,7 @@ class NodeSteps:
 
 def external_etcd_hint(context: RestoreContext, setups: NodeSetups) -> str:
     """Return the commands that extract the plan's snapshot and restore an external etcd from it."""
-    point = next(planned.point for planned in context.plan.draws_on if planned.source == DATASTORE)
+    point = next(planned.point for planned in context.plan.sources if planned.source == DATASTORE)
     settings = setups.settings()
     settings = replace(settings, endpoint=setups.endpoint or settings.endpoint)
     commands = external_etcd_commands(settings, f"DIR/{output_name(context.sources[DATASTORE])}")

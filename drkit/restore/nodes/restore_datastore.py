@@ -30,7 +30,6 @@ from drkit.restore.nodes import install_k3s
 
 if TYPE_CHECKING:
     from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.file_archive import NodeFile
     from drkit.cluster.nodes.node import Node
     from drkit.points.descriptor import SourceEntry
     from drkit.vault.vault import Vault
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
 
 DONE_STAMP = "/etc/drkit/restore-datastore"
 """Written once the datastore is restored: ``<restore id> <SHA-256>``, then the address of an external one."""
-STARTED_STAMP = "/etc/drkit/restore-datastore-begun"
+STARTED_STAMP = "/etc/drkit/restore-datastore-started"
 """Written with the same content before an external datastore is loaded."""
 _PENDING_STAMP = "/run/drkit-datastore"
 _CHECK_PATH = "/run/drkit-reset-check"
@@ -136,7 +135,7 @@ def restore_etcd(node: Node, settings: K3sSettings, archive: DatastoreArchive, r
     if install_k3s.run_script(node, _CHECKSUM_SCRIPT, path).strip() != archive.source.sha256:
         _upload(node, path, archive)
     node.write(_PENDING_STAMP, stamp, mode=0o600)
-    install_k3s.run_script(node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files(_reset_files(settings, token)))
+    install_k3s.write_private_files(node, _reset_files(settings, token))
     try:
         install_k3s.start_unit(node, k3s.SERVER_UNIT, deadline=_RESET_SECONDS)
     except RestoreFailed as error:
@@ -155,7 +154,7 @@ def restore_etcd(node: Node, settings: K3sSettings, archive: DatastoreArchive, r
     install_k3s.run_script(node, _RESET_CLEANUP_SCRIPT, drop_in, path)
 
 
-def _reset_files(settings: K3sSettings, token: str) -> dict[str, NodeFile]:
+def _reset_files(settings: K3sSettings, token: str) -> dict[str, str]:
     options = {
         "cluster-reset": True,
         "cluster-reset-restore-path": snapshot_path(settings),
@@ -165,14 +164,12 @@ def _reset_files(settings: K3sSettings, token: str) -> dict[str, NodeFile]:
         "alsologtostderr": True,
     }
     flag = shlex.quote(f"{settings.database_directory}/reset-flag")
-    texts = {
-        temporary_config_path(settings, "reset"): "".join(
-            f"{key}: {json.dumps(value)}\n" for key, value in options.items()
-        ),
+    config = "".join(f"{key}: {json.dumps(value)}\n" for key, value in options.items())
+    return {
+        temporary_config_path(settings, "reset"): config,
         _RESET_DROP_IN_PATH: _RESET_DROP_IN,
         _CHECK_PATH: f"flag={flag}{_CHECK_SCRIPT}",
     }
-    return {path: install_k3s.private_file(text) for path, text in texts.items()}
 
 
 def restore_sqlite(node: Node, settings: K3sSettings, archive: DatastoreArchive, restore_id: str) -> None:
@@ -203,7 +200,7 @@ def restore_postgresql(
         PreflightFailed: the database is unreachable.
     """
     install_k3s.require_marker(node, restore_id)
-    # The endpoint may change between attempts, and what was started in one database says nothing about another.
+    # The endpoint may change between attempts, and a stamp is only valid for one database.
     database = settings.endpoint.rpartition("@")[2].partition("?")[0]
     stamp = archive.stamp(restore_id) + database.encode()
     if node.read(DONE_STAMP) == stamp:
@@ -282,9 +279,7 @@ def start_api_only(node: Node, settings: K3sSettings) -> None:
     )
     path = temporary_config_path(settings, "first-start")
     if node.read(path) != text.encode():
-        install_k3s.run_script(
-            node, install_k3s.UNPACK_SCRIPT, stdin=install_k3s.pack_files({path: install_k3s.private_file(text)})
-        )
+        install_k3s.write_private_files(node, {path: text})
         install_k3s.run_script(node, "systemctl stop k3s")
     try:
         install_k3s.start_unit(node, k3s.SERVER_UNIT, deadline=_START_SECONDS)

@@ -19,7 +19,6 @@ from drkit.restore.nodes.node_replacement import (
     inherited_files,
     ip_family,
     is_stale_token,
-    join_addresses,
 )
 
 if TYPE_CHECKING:
@@ -157,11 +156,11 @@ def _rewrite_addresses(old: OldNode, machine: NewNode, rebuild: RebuildSettings,
     if _uses_vpn(editor):
         changes.note("the node connects through a VPN: the VPN client must be installed and its key must be valid")
     else:
-        changes.set("node-ip", join_addresses(_match_families(machine.internal, internal)))
+        changes.set("node-ip", ",".join(_match_families(machine.internal, internal)))
     if editor.value("node-external-ip") is not None:
         external = _match_families(machine.external, editor.text("node-external-ip").split(","))
         if machine.external:
-            changes.set("node-external-ip", join_addresses(external))
+            changes.set("node-external-ip", ",".join(external))
         else:
             changes.remove("node-external-ip", "the machine has no public address")
             if editor.is_enabled("flannel-external-ip"):
@@ -201,14 +200,10 @@ def _match_families(addresses: tuple[str, ...], before: Iterable[str]) -> tuple[
 
 def _map_address(value: str, old: OldNode, machine: NewNode) -> str:
     """Return the replacement for one of the old node's addresses, or an empty string."""
-    if value in old.internal:
-        return next((address for address in machine.internal if ip_family(address) == ip_family(value)), "")
-    if value in old.external:
-        return next(
-            (address for address in (*machine.external, *machine.internal) if ip_family(address) == ip_family(value)),
-            "",
-        )
-    return ""
+    if value not in (*old.internal, *old.external):
+        return ""
+    candidates = machine.internal if value in old.internal else (*machine.external, *machine.internal)
+    return next((address for address in candidates if ip_family(address) == ip_family(value)), "")
 
 
 def _replace_addresses(moved: Mapping[str, str], changes: _ChangeLog) -> None:
@@ -231,7 +226,7 @@ def _replace_addresses(moved: Mapping[str, str], changes: _ChangeLog) -> None:
 def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLog) -> None:
     """Set the server to join and the token."""
     editor = changes.editor
-    before = editor.text("server")
+    old_url = editor.text("server")
     if rebuild.fresh:
         for key in _TOKEN_KEYS[1:]:
             changes.remove(key, "the new cluster has its own token")
@@ -242,12 +237,12 @@ def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLo
         changes.remove("server", "it is the first server")
         return
     # Servers that share an external datastore find each other there.
-    if before or machine.role == "agent" or rebuild.etcd:
-        join = _join_address(_host(before), machine, rebuild)
+    if old_url or machine.role == "agent" or rebuild.etcd:
+        join = _join_address(_host(old_url), machine, rebuild)
         host = f"[{join}]" if ip_family(join) == 6 else join  # noqa: PLR2004 - IPv6
-        changes.set("server", f"https://{host}:{_join_port(before, machine, rebuild)}")
-    if before and _host(before) not in rebuild.addresses:
-        changes.note(f"the old node joined through {before}: switch back once that address points to the new servers")
+        changes.set("server", f"https://{host}:{_join_port(old_url, machine, rebuild)}")
+    if old_url and _host(old_url) not in rebuild.addresses:
+        changes.note(f"the old node joined through {old_url}: switch back once that address points to the new servers")
     if not any(editor.value(key) for key in (_TOKEN_KEYS if machine.role == "agent" else _TOKEN_KEYS[:2])):
         changes.set("token", rebuild.token)
 
@@ -264,7 +259,7 @@ def _join_port(before: str, machine: NewNode, rebuild: RebuildSettings) -> int:
     """Return the first server's own port: the old URL may have been a load balancer's."""
     for old, new in rebuild.pairs:
         if machine.join in new.internal:
-            return k3s.parse_settings({path: file.content for path, file in old.files.items()}).supervisor_port
+            return k3s.parse_settings(old.contents).supervisor_port
     return _port(before)
 
 
@@ -286,8 +281,9 @@ def _rewrite_server_settings(machine: NewNode, rebuild: RebuildSettings, changes
     editor = changes.editor
     for key in ("cluster-reset", "cluster-reset-restore-path"):
         changes.remove(key, "it applies to a single start only")
-    for key in _DATASTORE_KEYS if rebuild.fresh else ():
-        changes.remove(key, "that datastore holds the old cluster's objects")
+    if rebuild.fresh:
+        for key in _DATASTORE_KEYS:
+            changes.remove(key, "that datastore holds the old cluster's objects")
     if machine.join or not rebuild.etcd:
         changes.remove("cluster-init", "this server joins" if machine.join else "the datastore is not embedded etcd")
     elif not editor.is_enabled("cluster-init"):

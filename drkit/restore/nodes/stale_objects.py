@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.operations import Operation
 from drkit.cluster.manifests.restorable import RESTORE_RECORD, strip_generated_fields, unbind_claim
 from drkit.cluster.volume_claims import Claim, UncoveredVolume, find_uncovered_volumes
 from drkit.restore.objects.suspend_workloads import (
     controller_identity,
+    pod_spec,
     scale_to_zero_patch,
     select_workloads,
     suspend_patch,
@@ -25,7 +27,6 @@ from drkit.restore.objects.workload_dependencies import (
     find_database_clients,
     find_database_references,
     find_volume_users,
-    pod_spec,
 )
 
 if TYPE_CHECKING:
@@ -52,10 +53,11 @@ ATTACHMENTS = _resource("storage.k8s.io", "v1", "volumeattachments", "VolumeAtta
 CSI_NODES = _resource("storage.k8s.io", "v1", "csinodes", "CSINode", namespaced=False)
 CLUSTERS = _resource("postgresql.cnpg.io", "v1", "clusters", "Cluster")
 POOLERS = _resource("postgresql.cnpg.io", "v1", "poolers", "Pooler")
+_STATEFUL_SETS = _resource("apps", "v1", "statefulsets", "StatefulSet")
 WORKLOADS = (
     _resource("apps", "v1", "deployments", "Deployment"),
     _resource("apps", "v1", "replicasets", "ReplicaSet"),
-    _resource("apps", "v1", "statefulsets", "StatefulSet"),
+    _STATEFUL_SETS,
     _resource("apps", "v1", "daemonsets", "DaemonSet"),
     _resource("batch", "v1", "cronjobs", "CronJob"),
     _resource("batch", "v1", "jobs", "Job"),
@@ -142,8 +144,7 @@ def _parse_time(text: Any) -> datetime:
 
 
 def _describe(kind: Resource, obj: Object) -> str:
-    namespace, name = _name(obj)
-    return f"{kind.kind} {namespace}/{name}" if namespace else f"{kind.kind} {name}"
+    return f"{kind.kind} {fields.qualified_name(obj)}"
 
 
 def _name(obj: Object) -> tuple[str, str]:
@@ -222,26 +223,24 @@ def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Itera
 def _delete_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
     """Delete pods bound to old nodes, and pending pods that would be scheduled before their controller acts."""
     for pod in pods:
-        if _predates_backup(pod, request) and ((pod.get("spec") or {}).get("nodeName") or controller_identity(pod)):
+        if _predates_backup(pod, request) and (fields.text(pod, "spec", "nodeName") or controller_identity(pod)):
             yield from _delete(PODS, pod)
 
 
 def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
     for pod in pods:
-        mirror = "kubernetes.io/config.mirror" in (pod["metadata"].get("annotations") or {})
-        ended = (pod.get("status") or {}).get("phase") in {"Succeeded", "Failed"}
-        node = (pod.get("spec") or {}).get("nodeName")
-        if (
-            node
-            and _predates_backup(pod, request)
-            and not _is_terminating(pod)
-            and not (pod["metadata"].get("ownerReferences") or mirror or ended)
-        ):
+        is_mirror = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
+        is_managed = is_mirror or pod["metadata"].get("ownerReferences")
+        has_ended = _is_terminating(pod) or fields.text(pod, "status", "phase") in {"Succeeded", "Failed"}
+        node = fields.text(pod, "spec", "nodeName")
+        if node and _predates_backup(pod, request) and not is_managed and not has_ended:
             yield f"{_describe(PODS, pod)} was lost with node {node} and has no controller: apply it again"
 
 
 def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
-    for kind in WORKLOADS if request.nodes else ():
+    if not request.nodes:
+        return
+    for kind in WORKLOADS:
         for workload in objects[kind]:
             node = (pod_spec(workload).get("nodeSelector") or {}).get(_HOSTNAME_LABEL)
             if node and node not in request.nodes and controller_identity(workload) is None:
@@ -274,7 +273,7 @@ def _claims_on_old_disks(objects: ObjectsByKind, request: CleanupRequest) -> lis
         for volume in objects[VOLUMES]
         if _is_lost(volume, request) and _predates_backup(volume, request)
     }
-    return [claim for claim in objects[CLAIMS] if (claim.get("spec") or {}).get("volumeName") in local]
+    return [claim for claim in objects[CLAIMS] if fields.text(claim, "spec", "volumeName") in local]
 
 
 def _is_terminating(obj: Object) -> bool:
@@ -286,21 +285,16 @@ def _recreate_claims(
 ) -> Iterator[Operation]:
     """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    deleted = {
-        _name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)
-    } - request.ignored_claims
+    deleted = {_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)}
+    deleted -= request.ignored_claims
     for claim in objects[CLAIMS]:
+        has_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
         if _name(claim) in lost_claims | deleted:
             yield from _delete(CLAIMS, claim)
-        elif _name(claim) not in request.ignored_claims and not (claim.get("spec") or {}).get("volumeName"):
-            annotations = claim["metadata"].get("annotations") or {}
-            yield from _patch(
-                CLAIMS,
-                claim,
-                {"metadata": {"annotations": {_SELECTED_NODE: None}}} if _SELECTED_NODE in annotations else None,
-            )
+        elif has_node and _name(claim) not in request.ignored_claims and not fields.text(claim, "spec", "volumeName"):
+            yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
     for volume in objects[VOLUMES]:
-        reference = (volume.get("spec") or {}).get("claimRef") or {}
+        reference = fields.mapping(volume, "spec", "claimRef")
         ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
         if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
@@ -319,15 +313,10 @@ def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[O
             yield from _delete(SECRETS, secret)
     for lease in objects[LEASES]:
         # A lease that was renewed after the backup is held by the new server.
-        if (
-            _predates_backup(lease, request)
-            and _parse_time((lease.get("spec") or {}).get("renewTime")) <= request.backup_time
-        ):
+        renewed = _parse_time(fields.at(lease, "spec", "renewTime"))
+        if _predates_backup(lease, request) and renewed <= request.backup_time:
             yield from _delete(LEASES, lease)
     for kind in (ATTACHMENTS, CSI_NODES, NODES):
         for obj in objects[kind]:
             if _predates_backup(obj, request):
                 yield from _delete(kind, obj)
-
-
-_STATEFUL_SETS = WORKLOADS[2]

@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.manifests.apply_order import ApplyPhase, backend_namespaces, can_be_operator
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
@@ -93,21 +93,18 @@ class ApplySummary:
 
     Attributes:
         equal: objects that already matched.
-        left_out: objects that the transform excluded.
-        left: cluster-managed objects that differ from the backup.
+        excluded: objects that the transform excluded.
+        skipped: cluster-managed objects that differ from the backup.
         replaced: recreated objects, with their immutable fields.
         taken_over: objects with forced conflicts, with the previous managers and their fields.
     """
 
     applied: int
     equal: int
-    left_out: int
-    left: tuple[ObjectNote, ...]
+    excluded: int
+    skipped: tuple[ObjectNote, ...]
     replaced: tuple[ObjectNote, ...]
     taken_over: tuple[ObjectNote, ...]
-
-    def as_json(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 class _ApplyRun:
@@ -126,8 +123,8 @@ class _ApplyRun:
     def apply(self, phase: ApplyPhase) -> list[ObjectEntry]:
         """Apply the objects of a phase, and return those that were refused."""
         entries = self._in_phase(phase)
-        for first in (True, False):
-            self._apply_batch([entry for entry in entries if _goes_first(entry) is first])
+        self._apply_batch([entry for entry in entries if _goes_first(entry)])
+        self._apply_batch([entry for entry in entries if not _goes_first(entry)])
         return [entry for entry in entries if entry in self._failed]
 
     def apply_with_exemptions(self, refused: Sequence[ObjectEntry]) -> None:
@@ -161,7 +158,7 @@ class _ApplyRun:
             entries = [entry for entry in entries if entry in self._failed]
 
     def apply_default_resources(self) -> None:
-        """Create the LimitRanges with their defaults alone, so that the pods of workloads get these."""
+        """Create the LimitRanges with only their defaults, so that new pods get the default resources."""
         for entry in self._in_phase(ApplyPhase.LIMITS):
             if entry.kind.kind == "LimitRange" and (desired := self._transform(self._objects.load(entry))):
                 with suppress(KubeRefused, ValueError):  # it exists, or its own phase reports the error
@@ -237,7 +234,7 @@ class ObjectNote:
     """A remark about an object such as ``Deployment docfast/web``."""
 
     name: str
-    why: str
+    reason: str
 
 
 def summarize_results(results: Mapping[ObjectEntry, ApplyResult | None]) -> ApplySummary:
@@ -250,8 +247,8 @@ def summarize_results(results: Mapping[ObjectEntry, ApplyResult | None]) -> Appl
     return ApplySummary(
         applied=sum(result.action in {ApplyAction.APPLIED, ApplyAction.REPLACED} for _, result in included),
         equal=sum(result.action is ApplyAction.UNCHANGED for _, result in included),
-        left_out=len(results) - len(included),
-        left=notes(ApplyAction.SKIPPED),
+        excluded=len(results) - len(included),
+        skipped=notes(ApplyAction.SKIPPED),
         replaced=notes(ApplyAction.REPLACED),
         taken_over=tuple(ObjectNote(name, result.taken_over) for name, result in included if result.taken_over),
     )

@@ -1,4 +1,8 @@
-"""Compare one object with the live cluster, then skip, apply or recreate it."""
+"""Compare one object with the live cluster, then skip, apply or recreate it.
+
+An API server may refuse to create an object exactly as the old cluster stored it. The workarounds for that are here
+too.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +41,9 @@ Digest = bytes
 class ApplyAction(Enum):
     """The action taken for an object."""
 
-    UNCHANGED = "equal"
+    UNCHANGED = "unchanged"
     APPLIED = "applied"
-    SKIPPED = "left alone"
+    SKIPPED = "skipped"
     REPLACED = "replaced"
 
 
@@ -91,13 +95,10 @@ class LiveObjectIndex:
 
     def _read_digests(self, kind: Resource, names: set[tuple[str, str]]) -> dict[tuple[str, str], Digest]:
         digests: dict[tuple[str, str], Digest] = {}
-        for obj in (
-            self._get_individually(kind, names)
-            if len(names) <= _MAX_SINGLE_GETS
-            else list_if_served(self._api, kind.path)
-        ):
-            metadata = obj["metadata"]
-            key = str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
+        use_list = len(names) > _MAX_SINGLE_GETS
+        objects = list_if_served(self._api, kind.path) if use_list else self._get_individually(kind, names)
+        for obj in objects:
+            key = fields.namespace(obj), fields.name(obj)
             if key in names:
                 digests[key] = object_digest(desired_state(kind, with_type_meta(obj, kind)))
         return digests

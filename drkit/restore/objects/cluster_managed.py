@@ -1,6 +1,6 @@
 """Identify the objects that the target cluster manages itself, which a restore must not overwrite.
 
-Unlike the rules in ``manifests.restorable``, these depend on the target: k3s deploys ``server/manifests`` and its
+Unlike the rules in ``drkit.cluster.manifests.restorable``, these depend on the target: k3s deploys its manifests and
 packaged charts, and the API server creates the default RBAC objects. The backup may have another version of them.
 
 k3s marks its objects with wrangler annotations (github.com/rancher/wrangler, pkg/apply), and its field managers are
@@ -10,9 +10,10 @@ named ``CONTROLLER@NODE`` (k3s, pkg/util/client.go: GetUserAgent). Helm marks th
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import is_packaged_chart
 
 if TYPE_CHECKING:
@@ -41,15 +42,15 @@ NamespacedName = tuple[str, str]
 class K3sComponents:
     """The components that k3s has deployed in the target cluster."""
 
-    addons: frozenset[NamespacedName] = field(default_factory=frozenset)
+    addons: frozenset[NamespacedName] = frozenset()
     """One Addon for each file in ``server/manifests``."""
-    releases: frozenset[NamespacedName] = field(default_factory=frozenset)
+    releases: frozenset[NamespacedName] = frozenset()
     """Releases of packaged charts."""
 
 
 def parse_k3s_components(addons: Iterable[Object], charts: Iterable[Object]) -> K3sComponents:
     """Collect the components from Addon and HelmChart objects."""
-    names = (_namespaced_name(obj) for obj in addons)
+    names = ((fields.namespace(obj), fields.name(obj)) for obj in addons)
     return K3sComponents(frozenset(names), frozenset(_release_name(obj) for obj in charts if is_packaged_chart(obj)))
 
 
@@ -57,7 +58,7 @@ def was_edited(obj: Object) -> bool:
     """Return whether a client other than Kubernetes and k3s has set fields of a raw object."""
     return any(
         str(entry.get("manager")).partition("@")[0] not in _SYSTEM_MANAGERS
-        for entry in _list(_mapping(obj, "metadata").get("managedFields"))
+        for entry in fields.items(obj, "metadata", "managedFields")
         if isinstance(entry, dict) and entry.get("subresource") != "status"
     )
 
@@ -65,13 +66,19 @@ def was_edited(obj: Object) -> bool:
 def managed_reason(
     kind: Resource, desired: Object, live: Object | None, components: K3sComponents, *, edited: bool = False
 ) -> str:
-    """Return why an object counts as cluster-managed, or an empty string if it should be restored."""
-    annotations = _mapping(desired, "metadata", "annotations")
+    """Return the reason why the target cluster manages an object, or an empty string if it should be restored.
+
+    k3s deploys ``server/manifests`` and its packaged charts, and the API server creates the default RBAC objects. The
+    backup may have another version of these objects, and must not overwrite them.
+
+    k3s marks its objects with wrangler annotations (github.com/rancher/wrangler, pkg/apply), and its field managers are
+    named ``CONTROLLER@NODE`` (k3s, pkg/util/client.go: GetUserAgent). Helm uses ``meta.helm.sh`` annotations.
+    """
+    annotations = fields.mapping(desired, "metadata", "annotations")
     if _wrangler_owner(annotations, "Addon") in components.addons:
         return "deployed by k3s from server/manifests"
-    if _wrangler_owner(annotations, "HelmChart") in components.releases or _belongs_to_release(
-        desired, annotations, components
-    ):
+    chart = _wrangler_owner(annotations, "HelmChart")
+    if chart in components.releases or _belongs_to_release(desired, annotations, components):
         return "installed by k3s with a packaged chart"
     # The API server keeps the rules and subjects that a user adds to its default roles and bindings.
     if live is None or (edited and _is_default_rbac(live)):
@@ -84,12 +91,11 @@ def managed_reason(
 
 
 def _is_managed_by_k3s(kind: Resource, live: Object) -> bool:
-    group = _mapping(live, "spec").get("group")
-    if (kind.group, kind.plural) == _DEFINITIONS and isinstance(group, str) and group in _K3S_GROUPS:
+    if (kind.group, kind.plural) == _DEFINITIONS and fields.text(live, "spec", "group") in _K3S_GROUPS:
         return True
     managers = {
         str(entry.get("manager")).partition("@")[0]
-        for entry in _list(_mapping(live, "metadata").get("managedFields"))
+        for entry in fields.items(live, "metadata", "managedFields")
         if isinstance(entry, dict) and not entry.get("subresource")
     }
     creators = managers - _BOOKKEEPING_MANAGERS
@@ -97,7 +103,7 @@ def _is_managed_by_k3s(kind: Resource, live: Object) -> bool:
 
 
 def _is_default_rbac(live: Object) -> bool:
-    return _mapping(live, "metadata", "labels").get("kubernetes.io/bootstrapping") == "rbac-defaults"
+    return fields.labels(live).get("kubernetes.io/bootstrapping") == "rbac-defaults"
 
 
 def _is_auto_updated(annotations: Mapping[str, Any]) -> bool:
@@ -118,28 +124,9 @@ def _belongs_to_release(desired: Object, annotations: Mapping[str, Any], compone
     if annotated in components.releases:
         return True
     # The Secret that stores the release.
-    metadata = _mapping(desired, "metadata")
-    release = str(metadata.get("namespace")), str(_mapping(metadata, "labels").get("name"))
+    release = fields.namespace(desired), fields.labels(desired).get("name", "")
     return desired.get("type") == _HELM_RELEASE_TYPE and release in components.releases
 
 
 def _release_name(chart: Object) -> NamespacedName:
-    namespace, name = _namespaced_name(chart)
-    target = _mapping(chart, "spec").get("targetNamespace")
-    return (target if isinstance(target, str) and target else namespace), name
-
-
-def _namespaced_name(obj: Object) -> NamespacedName:
-    metadata = _mapping(obj, "metadata")
-    return str(metadata.get("namespace") or ""), str(metadata.get("name") or "")
-
-
-def _mapping(obj: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
-    value: Any = obj
-    for key in keys:
-        value = value.get(key) if isinstance(value, dict) else None
-    return value if isinstance(value, dict) else {}
-
-
-def _list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []
+    return fields.text(chart, "spec", "targetNamespace") or fields.namespace(chart), fields.name(chart)

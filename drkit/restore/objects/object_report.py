@@ -32,18 +32,18 @@ _ESSENTIAL_FIELD: Final = re.compile(r"spec\.(clusterIP|volumeName|ports\[.*\]\.
 
 
 def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummary) -> None:
-    """Name the objects that were overwritten, and the tokens that clients outside the cluster have to fetch again."""
+    """Report the objects that were overwritten, and the tokens that clients outside the cluster have to fetch again."""
     for note in summary.taken_over:
-        call.note(f"{note.name}: took over field ownership: {note.why}")
+        call.note(f"{note.name}: took over field ownership: {note.reason}")
     for note in summary.replaced:
-        call.note(f"{note.name}: recreated: {note.why}")
+        call.note(f"{note.name}: recreated: {note.reason}")
     for entry in objects.entries:
         if entry.kind.kind == "Secret" and is_account_token(objects.load(entry)):
             call.reissue(f"copies of the token in {entry}: a recreated Secret has a new one")
 
 
 def report_unreadable(call: StepCall, source: SourceEntry) -> None:
-    """Name the kinds whose current objects are in no backup."""
+    """Report the kinds whose current objects are in no backup."""
     for kind, error in unreadable_kinds(source).items():
         reason = f"the backup could not read them: {error}"
         call.partial(f"the newest state of {kind}", reason=reason, retry="apply these objects from your own manifests")
@@ -76,9 +76,9 @@ def report_comparison(
         explained.update(result.explained)
         for change in result.different:
             # Without the values, which may be secret in any kind of object.
-            paths = join_truncated([f"{field.path} {field.change}" for field in change.fields], _MAX_FIELDS)
+            paths = join_truncated([f"{item.path} {item.change}" for item in change.fields], _MAX_FIELDS)
             name = f"{result.kind} {qualified_name(change.namespace, change.name)}"
-            if rebuilt and any(_ESSENTIAL_FIELD.fullmatch(field.path) for field in change.fields):
+            if rebuilt and any(_ESSENTIAL_FIELD.fullmatch(item.path) for item in change.fields):
                 call.partial(
                     f"fields of {name}", reason=paths, retry="free the old address or volume, then recreate the object"
                 )
@@ -95,6 +95,6 @@ def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     plan = context.plan
     if plan.request.expires or plan.request.namespaces:
         return "fix the cause and repeat the restore"
-    point = next((source.point for source in plan.draws_on if source.source == SOURCE), "latest")
+    point = next((source.point for source in plan.sources if source.source == SOURCE), "latest")
     accept = [] if context.sources[SOURCE].ok else ["--accept-incomplete"]
     return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector, *accept])

@@ -1,4 +1,4 @@
-"""Select the objects to restore, and spool them for random access.
+"""Select the objects to restore, spool them for random access, and recognize those that the cluster manages.
 
 The spool is encrypted, so no secret reaches the disk in plaintext. Nothing is applied until the entire archive is
 verified. ``--only`` accepts these selectors::
@@ -80,7 +80,7 @@ class ObjectEntry:
 
 @dataclass(frozen=True)
 class SpooledObjects:
-    """The objects to restore. Thread-safe, and valid only inside the ``gather`` block."""
+    """The objects to restore. Thread-safe, and valid only inside the ``spool_objects`` block."""
 
     entries: Sequence[ObjectEntry]
     skipped: Sequence[ObjectEntry]
@@ -97,10 +97,6 @@ class SpooledObjects:
         """Return the object to apply."""
         raw = self.load_raw(entry)
         return restorable.desired_state(entry.kind, restorable.unbind_claim(raw) if entry.unbound else raw)
-
-    def objects(self) -> Iterator[TypedObject]:
-        for entry in self.entries:
-            yield entry.kind, self.load(entry)
 
     def dependents(self) -> list[Dependent]:
         """Return the objects that had owner references."""
@@ -132,14 +128,14 @@ def gather(objects: Iterable[TypedObject], *, renamed: Collection[str] = ()) -> 
         entries: list[ObjectEntry] = []
         relations = _Relations()
 
-        def spool_objects() -> Iterator[TypedObject]:
+        def spool_all() -> Iterator[TypedObject]:
             for kind, obj in objects:
                 entries.append(entry := _spool_object(kind, obj, spool))
                 relations.add(entry, obj)
                 if not entry.skipped_by:
                     yield kind, obj
 
-        operators = apply_order.detect_operators(spool_objects())
+        operators = apply_order.detect_operators(spool_all())
         for index, entry in enumerate(entries):
             entries[index] = relations.resolve(entry)
             if apply_order.can_be_operator(entry.kind):
@@ -155,7 +151,7 @@ def _spool_object(kind: Resource, obj: Object, spool: Spool) -> ObjectEntry:
     if kind.kind not in {"Service", "Pod"}:  # managed fields are bulky, and only ``was_chosen`` needs them
         stored = {**obj, "metadata": {**obj["metadata"], "managedFields": None}}
     try:
-        record = spool.put(_serialize(stored))
+        record = spool.put(json.dumps(stored, separators=(",", ":")).encode())
     except OSError as error:
         raise RestoreFailed(
             f"cannot buffer the objects to restore: {error.strerror}", "free up space in the temporary directory"
@@ -220,10 +216,6 @@ def _require_name(kind: Resource, obj: Object) -> tuple[str, str]:
     return namespace, name
 
 
-def _serialize(obj: Object) -> bytes:
-    return json.dumps(obj, separators=(",", ":")).encode()
-
-
 @dataclass(frozen=True)
 class ObjectSelector:
     """One ``--only manifests/…`` argument. Empty fields match everything."""
@@ -237,7 +229,7 @@ class ObjectSelector:
         return "/".join(segment for segment in (SOURCE, self.namespace, self.kind, self.name) if segment)
 
     def matches(self, kind: Resource, obj: Object) -> bool:
-        namespace, name = _namespaced_name(obj)
+        namespace, name = fields.namespace(obj), fields.name(obj)
         if self.kind and not _matches_kind(kind, self.kind):
             return False
         if self.name:
@@ -275,8 +267,9 @@ def select_objects(objects: Iterable[TypedObject], selectors: Sequence[ObjectSel
     suggestions: dict[ObjectSelector, list[str]] = {selector: [] for selector in selectors}
     for kind, obj in objects:
         matching = [selector for selector in selectors if selector.matches(kind, obj)]
-        for selector in matching if not restorable.skip_reason(obj, kind) else ():
-            kinds[selector].add(kind)
+        if not restorable.skip_reason(obj, kind):
+            for selector in matching:
+                kinds[selector].add(kind)
         for selector in selectors:
             if not kinds[selector] and selector not in matching:
                 suggestions[selector] += _suggest(selector, kind, obj)
@@ -303,7 +296,7 @@ def _suggest(selector: ObjectSelector, kind: Resource, obj: Object) -> list[str]
     """Return this object's selector if it resembles the one that the user typed."""
     if not selector.name or not _matches_kind(kind, selector.kind):
         return []
-    namespace, name = _namespaced_name(obj)
+    namespace, name = fields.namespace(obj), fields.name(obj)
     candidate = str(ObjectSelector(namespace or NO_NAMESPACE, selector.kind, name))
     return [candidate] if name == selector.name or difflib.get_close_matches(selector.name, [name], 1, 0.8) else []
 
@@ -311,9 +304,3 @@ def _suggest(selector: ObjectSelector, kind: Resource, obj: Object) -> list[str]
 def _matches_kind(kind: Resource, text: str) -> bool:
     names = {kind.kind, kind.plural, f"{kind.plural}.{kind.group}" if kind.group else kind.plural}
     return text.lower() in {name.lower() for name in names}
-
-
-def _namespaced_name(obj: Object) -> tuple[str, str]:
-    metadata = obj.get("metadata")
-    metadata = metadata if isinstance(metadata, dict) else {}
-    return str(metadata.get("namespace") or ""), str(metadata.get("name") or "")

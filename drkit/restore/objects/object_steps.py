@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests import read_export, restorable
 from drkit.cluster.manifests.apply_order import ApplyPhase
-from drkit.cluster.patches import apply as patches_apply
-from drkit.cluster.patches.apply import select_drifted
+from drkit.cluster.patches.apply import apply_declared_patches, select_drifted
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
@@ -80,7 +79,6 @@ _POLL_SECONDS = 2.0
 _MAX_LISTED = 20
 _REFUSED = "refused_objects"
 
-MANIFESTS_SOURCE = "manifests"
 _CNPG_GROUP = "postgresql.cnpg.io"
 _BLOCK_BYTES = 256 * 1024
 
@@ -112,7 +110,7 @@ class BackedUpObjects:
 
     @property
     def source(self) -> SourceEntry:
-        return self._sources[MANIFESTS_SOURCE]
+        return self._sources[SOURCE]
 
     def load(self) -> SpooledObjects:
         """Return the selected objects, with namespaces renamed.
@@ -170,11 +168,8 @@ class BackedUpObjects:
             hosts: the host names of external databases.
             claims: the claims whose files will be restored.
         """
-        clusters, poolers, secrets = (
-            self.of_kinds(stale_objects.CLUSTERS),
-            self.of_kinds(stale_objects.POOLERS),
-            self.of_kinds(stale_objects.SECRETS),
-        )
+        clusters, poolers = self.of_kinds(stale_objects.CLUSTERS), self.of_kinds(stale_objects.POOLERS)
+        secrets = self.of_kinds(stale_objects.SECRETS)
         workloads = self.of_kinds(*stale_objects.WORKLOADS)
         references = find_database_references(clusters, poolers, secrets, hosts)
         dependents = find_database_clients(workloads, references, self.of_kinds(stale_objects.CONFIG_MAPS), secrets)
@@ -198,12 +193,14 @@ class BackedUpObjects:
 
     def old_namespace_warnings(self) -> list[str]:
         """Return a warning for each object whose text appears to refer to a renamed namespace."""
+        if not self.namespaces:
+            return []
         loaded = self.load()
-        warnings = []
-        for entry in loaded.entries if self.namespaces else ():
-            paths = find_mentions(loaded.load(entry), self.namespaces)
-            warnings += [f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"] if paths else []
-        return warnings
+        return [
+            f"{entry} may refer to a namespace by its old name: {', '.join(paths)}"
+            for entry in loaded.entries
+            if (paths := find_mentions(loaded.load(entry), self.namespaces))
+        ]
 
 
 class ObjectSteps:
@@ -247,7 +244,7 @@ class ObjectSteps:
         for message in self._backup.warnings:
             call.warn(message)
         object_report.report_applied(call, objects, result)
-        counts = {"applied": result.applied, "equal": result.equal, "left_out": result.left_out}
+        counts = {"applied": result.applied, "equal": result.equal, "excluded": result.excluded}
         if self._fresh:
             object_report.report_unreadable(call, self._backup.source)
         else:  # a partial restore has no verification step
@@ -255,7 +252,7 @@ class ObjectSteps:
             comparison = verify_objects(api, replace(objects, skipped=()), None, transform)
             object_report.report_comparison(call, self._context, objects, comparison, refused)
             counts[DIFFERING_OBJECTS] = comparison.differing
-        return {**counts, "left": len(result.left), _REFUSED: [entry.selector for entry in refused]}
+        return {**counts, "cluster_managed": len(result.skipped), _REFUSED: [entry.selector for entry in refused]}
 
     def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Apply the limits, and retry refused objects now that operators and aggregated APIs run."""
@@ -272,15 +269,12 @@ class ObjectSteps:
 
     def _admission_filter(self, call: StepCall) -> Transform:
         """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
+        if expires := self._context.plan.request.expires:
+            return self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
         applied = self._context.plan.details_of(cluster_plan.APPLY, PendingDataDetails)
         cleaned = self._context.plan.details_of(cluster_plan.REMOVE_STALE_OBJECTS, PendingDataDetails)
         replaced = {name for details in (*applied, *cleaned) for name in details.replaced_volumes}
-        expires = self._context.plan.request.expires
-        return (
-            self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
-            if expires
-            else lambda obj: stale_objects.without_volumes(obj, replaced)
-        )
+        return lambda obj: stale_objects.without_volumes(obj, replaced)
 
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:
         api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details_as(PostgresDetails).cluster)
@@ -335,7 +329,7 @@ class ObjectSteps:
         return {"patched": reapply_patches(self._admin_api.api(call), self._context.config.patches)}
 
     def _verify(self, call: StepCall) -> dict[str, Any]:
-        """Check that all nodes are ready, name the objects that are missing, and warn about differences.
+        """Check that all nodes are ready, report missing objects, and warn about differences.
 
         An operator that is not ready only causes a warning: the data is restored, and health URLs are checked later.
         """
@@ -347,12 +341,12 @@ class ObjectSteps:
         if self._fresh:
             _restore_owners(api, self._dependents(cnpg_owned=False), call)
         objects, admit = self._backup.load(), self._admission_filter(call)
-        if not self._fresh:  # kinds from an older export say nothing about the snapshot
+        if not self._fresh:  # kinds from an older export cannot be compared with the snapshot
             kinds = set(read_export.exported_kinds(self._backup.source.details).values())
             objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
         comparison = self._compare(api, objects, lambda obj: self._comparable(obj, admit), refused)
         object_report.report_comparison(call, self._context, objects, comparison, refused)
-        counts = {result.kind: result.found for result in comparison.kinds if result.sealed}
+        counts = {result.kind: result.found for result in comparison.kinds if result.expected}
         return {
             "equal": comparison.equal,
             "nodes": names,
@@ -379,9 +373,8 @@ class ObjectSteps:
         deadline = time.monotonic() + _COMPLETE_SECONDS
         while True:
             comparison = verify_objects(api, objects, None, transform)
-            if time.monotonic() > deadline or all(
-                entry in refused for entry in object_report.find_missing(objects, comparison)
-            ):
+            missing = object_report.find_missing(objects, comparison)
+            if time.monotonic() > deadline or all(entry in refused for entry in missing):
                 return comparison
             process.pause(_POLL_SECONDS)
 
@@ -432,8 +425,7 @@ def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: 
     if unresolved := owners.restore_owner_references(api, dependents, seconds=_OWNERS_SECONDS):
         call.warn(
             f"owner references not restored: {join_truncated(unresolved, _MAX_LISTED)}; "
-            "operators may ignore these objects"
-            " until you add the owner to their metadata.ownerReferences"
+            "operators may ignore these objects until you add the owner to their metadata.ownerReferences"
         )
 
 
@@ -460,7 +452,7 @@ def reapply_patches(api: KubeApi, patches: Iterable[ObjectPatch | ChartPatch]) -
         ConfigurationError: the cluster does not serve the kind of a patch.
         RestoreFailed: the API server rejects a patch, or the object does not exist.
     """
-    results = patches_apply.apply_declared_patches(api, patches, take_over=True)
+    results = apply_declared_patches(api, patches, take_over=True)
     for result in select_drifted(results):
         raise RestoreFailed(f"patches[{result.number}]: {result.subject}: {result.reason}")
     return [result.subject for result in results]

@@ -1,14 +1,15 @@
-"""Compare a cluster with the raw export, kind by kind.
+"""Compare a cluster with the raw export, kind by kind, and report the result.
 
-Every exported object and field that differs is either explained by a named rule or reported. Extra objects are listed
-but are not errors, since a new cluster creates objects of its own.
+Every object and field that differs is either explained by a named rule (docs/guides/objects.md) or reported. The rules
+are deliberately not derived from the code that strips fields, so that a field that is stripped by mistake is reported.
+Extra objects are not errors, since a new cluster creates objects of its own.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
@@ -42,21 +43,21 @@ class KindVerification:
 
     Attributes:
         kind: for example ``apps/deployments``.
-        sealed: the number of restorable objects in the backup.
-        left_out: how many of those were excluded.
+        expected: the number of restorable objects in the backup.
+        excluded: how many of those were excluded.
         found: how many of those exist in the cluster.
-        kept: cluster-managed objects that are missing or differ.
+        managed: cluster-managed objects that are missing or differ.
         omitted: objects that were skipped and that nothing has replaced, each with the reason.
         explained: the number of objects to which each rule applied.
     """
 
     kind: str
-    sealed: int
-    left_out: int = 0
+    expected: int
+    excluded: int = 0
     found: int = 0
     missing: tuple[str, ...] = ()
     different: tuple[ObjectChange, ...] = ()
-    kept: tuple[str, ...] = ()
+    managed: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
     omitted: tuple[str, ...] = ()
     explained: Mapping[str, int] = field(default_factory=dict)
@@ -83,9 +84,6 @@ class ObjectVerification:
         """The number of objects that differ without an explanation, or that were left out and not replaced."""
         return sum(len(kind.different) + len(kind.omitted) for kind in self.kinds)
 
-    def as_json(self) -> dict[str, Any]:
-        return {"complete": self.complete, "equal": self.equal, "kinds": [asdict(kind) for kind in self.kinds]}
-
 
 def verify_objects(
     api: KubeApi,
@@ -96,7 +94,7 @@ def verify_objects(
     """Compare the cluster with the raw objects. Those of a kind that cannot be listed count as missing.
 
     Args:
-        details: the descriptor's details, given only for a full restore. Extra objects are then listed.
+        details: the descriptor's details. If given, extra objects are listed too.
         transform: returns an object's expected state after workloads are resumed, or ``None`` if it was excluded.
 
     Raises:
@@ -112,7 +110,9 @@ def verify_objects(
     results = []
     for kind in sorted(entries, key=lambda kind: (kind.group, kind.plural)):
         key = kind.group, kind.plural
-        for version in dict.fromkeys((kind, served[key])) if key in served and key not in SKIPPED_KINDS else ():
+        is_listable = key in served and key not in SKIPPED_KINDS
+        versions = (kind, served[key]) if is_listable else ()
+        for version in dict.fromkeys(versions):
             with suppress(KubeRefused):
                 live = (obj for page in api.pages(version.path) for obj in page["items"])
                 results.append(comparison.compare(kind, entries[kind], live))
@@ -125,10 +125,10 @@ def verify_objects(
 @dataclass
 class _Findings:
     found: int = 0
-    left_out: int = 0
+    excluded: int = 0
     missing: list[str] = field(default_factory=list)
     different: list[ObjectChange] = field(default_factory=list)
-    kept: list[str] = field(default_factory=list)
+    managed: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
     explained: Counter[str] = field(default_factory=Counter)
 
@@ -156,12 +156,12 @@ class ObjectComparison:
             self._check(entry, None, findings)
         return KindVerification(
             kind=list_objects.kind_directory(kind),
-            sealed=sum(not entry.skipped_by for entry in entries),
-            left_out=findings.left_out,
+            expected=sum(not entry.skipped_by for entry in entries),
+            excluded=findings.excluded,
             found=findings.found,
             missing=tuple(findings.missing),
             different=tuple(findings.different),
-            kept=tuple(findings.kept),
+            managed=tuple(findings.managed),
             extra=tuple(extra),
             omitted=tuple(findings.omitted),
             explained=dict(findings.explained),
@@ -177,7 +177,7 @@ class ObjectComparison:
             return
         requested = self._transform(self._objects.load(entry))
         if requested is None:
-            findings.left_out += 1
+            findings.excluded += 1
             findings.explained[REQUESTED] += 1
             return
         change = None
@@ -186,11 +186,10 @@ class ObjectComparison:
             change = self._unexplained(entry, requested, live, findings)
             if change is None:
                 return
-        # What the user changed in an object of k3s is not restored, so it is reported.
-        if not (change and entry.edited) and cluster_managed.managed_reason(
-            entry.kind, requested, live, self._components
-        ):
-            findings.kept.append(name)
+        # The user's changes to an object that k3s manages are not restored, so they are reported.
+        has_lost_edits = change is not None and entry.edited
+        if not has_lost_edits and cluster_managed.managed_reason(entry.kind, requested, live, self._components):
+            findings.managed.append(name)
             findings.explained[CLUSTER_MANAGED] += 1
         elif change is None:
             findings.missing.append(name)

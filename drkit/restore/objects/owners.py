@@ -77,7 +77,6 @@ def restore_owner_references(api: KubeApi, dependents: Sequence[Dependent], *, s
     Safe to repeat. References that an object has already are kept.
 
     Args:
-        api: the target cluster.
         dependents: the objects; those that do not exist are skipped.
         seconds: how long to wait for owners that an operator generates, and for transient refusals to end.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.common import process
 from drkit.restore.objects import cluster_managed
@@ -36,7 +37,7 @@ def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_sec
     previous_count = -1
     while True:
         live = {obj["metadata"]["name"]: obj for obj in list_if_served(api, _DEFINITIONS)} if entries else {}
-        pending = {entry: reason for entry in entries if (reason := _not_established(live.get(entry.name)))}
+        pending = {entry: reason for entry in entries if (reason := unestablished_reason(live.get(entry.name)))}
         if not pending:
             kinds = {entry: kind for entry in entries if (kind := served_resource(live[entry.name]))}
             served = _served_resources(api.discover()) if kinds else set()
@@ -49,10 +50,6 @@ def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_sec
             return pending
         previous_count = len(pending)
         backoff.wait()
-
-
-def _not_established(obj: Object | None) -> str:
-    return "it no longer exists" if obj is None else unestablished_reason(obj)
 
 
 def find_unserved(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
@@ -88,7 +85,6 @@ def find_without_namespace(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict
 def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: float) -> dict[ObjectEntry, str]:
     """Wait until the workloads are ready. Return the reason for each one that timed out."""
     backoff = PollBackoff(seconds)
-    unready: dict[ObjectEntry, str] = {}
     waiting = list(entries)
     while waiting:
         unready = {entry: reason for entry in waiting if (reason := _not_ready(get_if_exists(api, entry.path)))}
@@ -108,12 +104,13 @@ def wait_for_controllers(api: KubeApi, namespaces: Iterable[str], seconds: float
 
 
 def _has_pending_work(api: KubeApi, namespace: str) -> bool:
-    return any(
-        _number(_mapping(obj, "status"), "replicas") < _number(_mapping(obj, "spec"), "replicas")
+    has_missing_pods = any(
+        fields.integer(obj, "status", "replicas") < fields.integer(obj, "spec", "replicas")
         for plural in ("deployments", "statefulsets")
         for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
-    ) or any(
-        _mapping(claim, "spec").get("volumeName") and _mapping(claim, "status").get("phase") == "Pending"
+    )
+    return has_missing_pods or any(
+        fields.text(claim, "spec", "volumeName") and fields.text(claim, "status", "phase") == "Pending"
         for claim in list_if_served(api, f"{_NAMESPACES}/{namespace}/persistentvolumeclaims")
     )
 
@@ -123,8 +120,10 @@ def _not_ready(obj: Object | None) -> str:
     return f"operator is not ready: {reason}" if reason else ""
 
 
-def unestablished_reason(obj: Object) -> str:
+def unestablished_reason(obj: Object | None) -> str:
     """Return why a CRD is not established, or an empty string if it is."""
+    if obj is None:
+        return "it no longer exists"
     for kind in ("NamesAccepted", "Established"):
         condition = _condition(obj, kind)
         if condition.get("status") != "True":
@@ -134,25 +133,23 @@ def unestablished_reason(obj: Object) -> str:
 
 def served_resource(obj: Object) -> tuple[str, str] | None:
     """Return a CRD's group and plural, or ``None`` if it has no served version."""
-    spec = _mapping(obj, "spec")
-    versions = spec.get("versions")
-    if not any(isinstance(version, dict) and version.get("served") for version in versions or []):
+    if not any(fields.at(version, "served") for version in fields.items(obj, "spec", "versions")):
         return None
-    return str(spec.get("group")), str(_mapping(spec, "names").get("plural"))
+    return fields.text(obj, "spec", "group"), fields.text(obj, "spec", "names", "plural")
 
 
 def unready_reason(obj: Object) -> str:
     """Return why a workload is not ready, or an empty string if it is ready or scaled to zero."""
-    status = _mapping(obj, "status")
-    if _number(status, "observedGeneration") < _number(_mapping(obj, "metadata"), "generation"):
+    status = fields.mapping(obj, "status")
+    if fields.integer(status, "observedGeneration") < fields.integer(obj, "metadata", "generation"):
         return "its controller has not processed it yet"
     if obj.get("kind") == "DaemonSet":
-        desired, updated = _number(status, "desiredNumberScheduled"), _number(status, "updatedNumberScheduled")
-        ready = _number(status, "numberAvailable")
+        desired = fields.integer(status, "desiredNumberScheduled")
+        updated, ready = fields.integer(status, "updatedNumberScheduled"), fields.integer(status, "numberAvailable")
     else:
-        desired = _number(_mapping(obj, "spec"), "replicas", 1)
-        updated = _number(status, "updatedReplicas")
-        ready = _number(status, "availableReplicas")
+        replicas = fields.at(obj, "spec", "replicas")
+        desired = replicas if isinstance(replicas, int) else 1
+        updated, ready = fields.integer(status, "updatedReplicas"), fields.integer(status, "availableReplicas")
     if min(updated, ready) >= desired:
         return ""
     message = _condition(obj, "Available").get("message")
@@ -160,21 +157,8 @@ def unready_reason(obj: Object) -> str:
 
 
 def _condition(obj: Object, kind: str) -> Mapping[str, Any]:
-    conditions = _mapping(obj, "status").get("conditions")
-    for condition in conditions if isinstance(conditions, list) else []:
-        if isinstance(condition, dict) and condition.get("type") == kind:
-            return condition
-    return {}
-
-
-def _mapping(value: Mapping[str, Any], key: str) -> Mapping[str, Any]:
-    item = value.get(key)
-    return item if isinstance(item, dict) else {}
-
-
-def _number(value: Mapping[str, Any], key: str, default: int = 0) -> int:
-    item = value.get(key, default)
-    return item if isinstance(item, int) else default
+    conditions = fields.items(obj, "status", "conditions")
+    return next((condition for condition in conditions if fields.text(condition, "type") == kind), {})
 
 
 class PollBackoff:

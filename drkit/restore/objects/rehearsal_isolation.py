@@ -1,4 +1,4 @@
-"""Isolating a rehearsal from the live cluster, and managing the rehearsal's namespaces.
+"""Isolating restored copies from the live objects: renamed namespaces, and the rules of a rehearsal.
 
 A rehearsal must not run scheduled jobs, request certificates, write to backups or take traffic. Therefore:
 
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.restore.objects.workload_dependencies import NamespacedName
 
 
 REHEARSAL_LABEL: Final = "drkit.dev/rehearsal"
@@ -82,8 +83,6 @@ Source: github.com/hetznercloud/csi-driver, docs/kubernetes/explanation/volume-l
 """
 _LOCAL_VOLUME_SOURCES: Final = frozenset({"local", "hostPath"})
 _CNPG_BACKUP_FIELDS: Final = ("backup", "plugins")
-
-NamespacedName = tuple[str, str]
 
 _NAMESPACES = "/api/v1/namespaces"
 
@@ -144,10 +143,9 @@ class RehearsalFilter:
             return True
         match group:
             case "":
-                return (kind == "Secret" and _name(obj) in self.secrets) or (
-                    kind == "PersistentVolume"
-                    and (self.in_live_cluster or not _LOCAL_VOLUME_SOURCES & _spec(obj).keys())
-                )
+                is_shared = self.in_live_cluster or not _LOCAL_VOLUME_SOURCES & _spec(obj).keys()
+                is_backup_secret = kind == "Secret" and (fields.namespace(obj), fields.name(obj)) in self.secrets
+                return is_backup_secret or (kind == "PersistentVolume" and is_shared)
             case "cert-manager.io":
                 return kind in _ISSUERS and "acme" in _spec(obj)
             case "postgresql.cnpg.io":
@@ -163,9 +161,8 @@ def find_backup_secrets(objects: Iterable[Object]) -> frozenset[NamespacedName]:
     """Return the Secrets that drkit's own jobs mount or read."""
     secrets = set()
     for obj in objects:
-        labels = (obj.get("metadata") or {}).get("labels") or {}
-        if obj.get("kind") in {"CronJob", "Job"} and APPLICATION.items() <= labels.items():
-            secrets |= {(_name(obj)[0], name) for name in _secrets_in(_spec(obj))}
+        if obj.get("kind") in {"CronJob", "Job"} and APPLICATION.items() <= fields.labels(obj).items():
+            secrets |= {(fields.namespace(obj), name) for name in _secrets_in(_spec(obj))}
     return frozenset(secrets)
 
 
@@ -197,20 +194,14 @@ def expired_namespaces(namespaces: Iterable[Object], now: datetime) -> tuple[Obj
 
 def _is_expired(namespace: Object, now: datetime) -> bool:
     metadata = namespace["metadata"]
-    values = metadata.get("labels") or {}
-    expires = values.get(EXPIRES_LABEL, "")
-    is_rehearsal = bool(values.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
+    labels = metadata.get("labels") or {}
+    expires = labels.get(EXPIRES_LABEL, "")
+    is_rehearsal = bool(labels.get(REHEARSAL_LABEL)) and expires.isascii() and expires.isdigit()
     return is_rehearsal and int(expires) <= now.timestamp() and "deletionTimestamp" not in metadata
 
 
-def _name(obj: Object) -> NamespacedName:
-    metadata = obj.get("metadata") or {}
-    return metadata.get("namespace", ""), metadata.get("name", "")
-
-
 def _spec(obj: Object) -> Object:
-    spec = obj.get("spec")
-    return spec if isinstance(spec, dict) else {}
+    return fields.mapping(obj, "spec")
 
 
 def _with_spec(obj: Object, spec: Object) -> Object:
@@ -274,10 +265,7 @@ def create_namespaces(api: KubeApi, names: Iterable[str], labels: Mapping[str, s
     for name in names:
         path = f"{_NAMESPACES}/{name}"
         existing = get_if_exists(api, path)
-        if (
-            existing is not None
-            and fields.text(existing, "metadata", "labels", REHEARSAL_LABEL) != labels[REHEARSAL_LABEL]
-        ):
+        if existing is not None and fields.labels(existing).get(REHEARSAL_LABEL) != labels[REHEARSAL_LABEL]:
             raise TargetNotEmpty(
                 f"namespace {name} exists and was not created by this rehearsal",
                 "choose another name: --namespace OLD=NEW",

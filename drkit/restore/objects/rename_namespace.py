@@ -8,24 +8,20 @@ variables and ConfigMap data, is never changed; ``find_mentions`` reports likely
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests import restorable
-from drkit.common.errors import UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.manifests.apply_order import TypedObject
 
     NamespaceMap = Mapping[str, str]
 
-_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
-_SYSTEM_NAMESPACES: Final = frozenset({"default", "kube-node-lease", "kube-public", "kube-system"})
 _NAMESPACE_FIELD: Final = re.compile(r"namespace\Z|.*(Namespace|-namespace)\Z")
 _NAMESPACE_LIST_FIELD: Final = re.compile(r"(namespaces|matchNames|.*Namespaces)\Z")
 _NAME_LABEL: Final = "kubernetes.io/metadata.name"
@@ -45,25 +41,6 @@ _LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _FREE_TEXT_FIELDS: Final = {"ConfigMap": ("data", "binaryData"), "Secret": ("data", "stringData")}
 
 
-def parse_namespace_map(pairs: Sequence[str]) -> dict[str, str]:
-    """Parse ``OLD=NEW`` pairs.
-
-    Raises:
-        UsageError: a name is invalid, reserved or used twice.
-    """
-    names: dict[str, str] = {}
-    for pair in pairs:
-        old, equals, new = pair.partition("=")
-        if not equals or not _NAME.match(old) or not _NAME.match(new):
-            raise UsageError(f"--namespace {pair}: expected OLD=NEW, two namespace names")
-        if old in _SYSTEM_NAMESPACES or new in _SYSTEM_NAMESPACES:
-            raise UsageError(f"--namespace {pair}: system namespaces cannot be mapped")
-        if old in names or new in names.values():
-            raise UsageError(f"--namespace {pair}: a namespace is mapped twice")
-        names[old] = new
-    return names
-
-
 def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> Iterator[TypedObject]:
     """Yield all objects with their namespaces renamed. A copy never gets the original's volume or status."""
     for kind, obj in objects:
@@ -78,7 +55,12 @@ def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> It
 
 
 def rename_in_object(obj: Object, names: NamespaceMap) -> Object:
-    """Return a copy of an object with its namespaces renamed."""
+    """Return a copy of an object with its namespaces renamed.
+
+    In built-in and custom resources alike, references are recognized by field name (``namespace``, ``matchNames``, …)
+    or by content (the namespace name label, service account user names). Free text, such as environment variables and
+    ConfigMap data, is never changed; ``find_mentions`` reports likely references in it.
+    """
     text_fields = _FREE_TEXT_FIELDS.get(str(obj.get("kind")), ()) if obj.get("apiVersion") == "v1" else ()
     result = {key: value if key in text_fields else _rename_in_field(key, value, names) for key, value in obj.items()}
     metadata = result.get("metadata")
@@ -148,7 +130,7 @@ def find_mentions(obj: Object, names: NamespaceMap) -> tuple[str, ...]:
     return tuple(
         path
         for path, text in _walk_strings(obj, "")
-        if pattern.search(_decode_base64(text) if is_secret and path[:5] == "data." else text)
+        if pattern.search(_decode_base64(text) if is_secret and path.startswith("data.") else text)
     )
 
 
@@ -173,5 +155,5 @@ def _walk_strings(value: Any, path: str) -> Iterator[tuple[str, str]]:
 def _decode_base64(text: str) -> str:
     try:
         return base64.b64decode(text, validate=True).decode(errors="replace")
-    except (binascii.Error, ValueError):
+    except ValueError:
         return ""

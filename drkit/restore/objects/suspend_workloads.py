@@ -1,4 +1,4 @@
-"""Suspending workloads until their data is restored, and resuming them.
+"""Finding the workloads that need restored data, suspending them until it is loaded, and resuming them.
 
 Jobs and CronJobs are suspended, DaemonSets get a node selector that matches no node, and other workloads are scaled to
 zero. The original value is saved in an annotation on the object, so it survives a crash of drkit. Each change is
@@ -11,6 +11,8 @@ import copy
 import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -27,7 +29,7 @@ _JOB_KINDS: Final = frozenset({"CronJob", "Job"})
 _POOLER: Final = "Pooler"
 """The Pooler is scaled instead of its Deployment, which the operator manages."""
 _ABSENT: Final = "absent"
-_PRESENT: Final = "was"
+_PRESENT: Final = "present"
 
 
 ObjectIdentity = tuple[str, str, str]
@@ -74,28 +76,15 @@ def suspend(obj: Object) -> Object:
     return obj if patch is None else _patched_copy(obj, patch)
 
 
-def resume(obj: Object) -> Object:
-    """Return the object as it was before it was suspended."""
-    patch = resume_patch(obj)
-    return obj if patch is None else _patched_copy(obj, patch)
-
-
 def _saved_state(obj: Object) -> dict[str, Any] | None:
     """Return the state saved in the annotation, or None if it is missing or invalid."""
-    annotations = obj.get("metadata", {}).get("annotations")
-    text = annotations.get(SUSPENDED_ANNOTATION) if isinstance(annotations, dict) else None
     try:
-        state = json.loads(text) if isinstance(text, str) else None
+        state = json.loads(fields.text(obj, "metadata", "annotations", SUSPENDED_ANNOTATION))
     except (ValueError, RecursionError):
         return None
-    key = _suspension_field(obj)
-    if (
-        not isinstance(state, dict)
-        or state.get("annotations") not in (_ABSENT, _PRESENT)
-        or not _is_valid_state(key, state)
-    ):
+    if not isinstance(state, dict) or state.get("annotations") not in (_ABSENT, _PRESENT):
         return None
-    return state
+    return state if _is_valid_state(_suspension_field(obj), state) else None
 
 
 def _is_valid_state(key: str, state: dict[str, Any]) -> bool:
@@ -115,7 +104,9 @@ def _suspension_field(obj: Object) -> str:
     kind = obj.get("kind")
     if _is_pooler(obj):
         return "instances"
-    return "replicas" if kind in _SCALABLE_KINDS else "suspend" if kind in _JOB_KINDS else "nodeSelector"
+    if kind in _SCALABLE_KINDS:
+        return "replicas"
+    return "suspend" if kind in _JOB_KINDS else "nodeSelector"
 
 
 def _current_state(obj: Object) -> dict[str, Any]:
@@ -123,12 +114,14 @@ def _current_state(obj: Object) -> dict[str, Any]:
     spec = obj.get("spec") or {}
     if key != "nodeSelector":
         return {key: spec.get(key, _ABSENT)}
-    return {key: _PRESENT if "nodeSelector" in _pod_spec(obj) else _ABSENT}
+    return {key: _PRESENT if "nodeSelector" in pod_spec(obj) else _ABSENT}
 
 
-def _pod_spec(obj: Object) -> Object:
-    spec: Object = (obj["spec"].get("template") or {}).get("spec") or {}
-    return spec
+def pod_spec(workload: Object) -> Object:
+    """Return the spec of a workload's pod template, or an empty mapping."""
+    if workload.get("kind") == "CronJob":
+        workload = fields.mapping(workload, "spec", "jobTemplate")
+    return fields.mapping(workload, "spec", "template", "spec")
 
 
 def _suspended_spec(obj: Object) -> Object:
@@ -146,7 +139,7 @@ def _resumed_spec(obj: Object, saved: dict[str, Any]) -> Object:
     value = saved.get(key, _ABSENT)
     if key != "nodeSelector":
         return {key: None if value == _ABSENT else value}
-    drop_map = value == _ABSENT and set(_pod_spec(obj).get("nodeSelector") or {}) <= {_SELECTOR}
+    drop_map = value == _ABSENT and set(pod_spec(obj).get("nodeSelector") or {}) <= {_SELECTOR}
     return {"template": {"spec": {"nodeSelector": None if drop_map else {_SELECTOR: None}}}}
 
 
@@ -169,11 +162,7 @@ def apply_merge_patch(into: Object, patch: Object) -> Object:
 
 def is_finished(job: Object) -> bool:
     """Return whether a Job has completed or failed."""
-    conditions = (job.get("status") or {}).get("conditions") or []
-    return any(
-        condition.get("type") in {"Complete", "Failed"} and condition.get("status") == "True"
-        for condition in conditions
-    )
+    return fields.has_condition(job, "Complete") or fields.has_condition(job, "Failed")
 
 
 @dataclass(frozen=True)

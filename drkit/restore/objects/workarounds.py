@@ -65,11 +65,8 @@ def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Ob
         return desired
     backed_up = fields.mapping(desired, "spec", "claimRef")
     same_claim = "uid" not in backed_up and all(claim.get(key) == backed_up.get(key) for key in ("namespace", "name"))
-    retained = (fields.text(live, "status", "phase"), spec.get("persistentVolumeReclaimPolicy")) == (
-        "Released",
-        "Retain",
-    )
-    if same_claim and retained:
+    retained = spec.get("persistentVolumeReclaimPolicy") == "Retain"
+    if same_claim and retained and fields.text(live, "status", "phase") == "Released":
         api.patch(entry.path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
         return desired
     return {**desired, "spec": {**desired["spec"], "claimRef": claim}}

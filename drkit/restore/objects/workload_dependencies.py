@@ -8,12 +8,12 @@ variable, an argument, or a referenced ConfigMap or Secret. A bare Service name 
 from __future__ import annotations
 
 import base64
-import binascii
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity
+from drkit.cluster.kube import fields
+from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity, pod_spec
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -46,7 +46,9 @@ def find_database_references(
         hosts: the names and addresses of external databases, and other Services as ``NAMESPACE/NAME``.
     """
     addresses = [host.partition("/") for host in hosts]
-    services, credentials = {(first, name) for first, _, name in addresses if name}, set[NamespacedName]()
+    services = {(namespace, name) for namespace, _, name in addresses if name}
+    external_hosts = frozenset(host for host, _, name in addresses if not name)
+    credentials = set[NamespacedName]()
     owners = set[NamespacedName]()
     for cluster in clusters:
         namespace, name = _name(cluster)
@@ -61,9 +63,7 @@ def find_database_references(
         if any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in owners for owner in references):
             credentials.add((namespace, name))
     services |= {_name(pooler) for pooler in poolers}
-    return DatabaseReferences(
-        frozenset(services), frozenset(credentials), frozenset(first for first, _, name in addresses if not name)
-    )
+    return DatabaseReferences(frozenset(services), frozenset(credentials), external_hosts)
 
 
 def _name(obj: Object) -> NamespacedName:
@@ -71,10 +71,8 @@ def _name(obj: Object) -> NamespacedName:
 
 
 def _managed_services(cluster: Object) -> Iterator[str]:
-    services = ((cluster.get("spec") or {}).get("managed") or {}).get("services") or {}
-    for service in services.get("additional") or []:
-        name = ((service.get("serviceTemplate") or {}).get("metadata") or {}).get("name")
-        if name:
+    for service in fields.items(cluster, "spec", "managed", "services", "additional"):
+        if name := fields.text(service, "serviceTemplate", "metadata", "name"):
             yield name
 
 
@@ -94,7 +92,12 @@ def find_database_clients(
     config_maps: Iterable[Object],
     secrets: Iterable[Object],
 ) -> set[ObjectIdentity]:
-    """Return the workloads that use one of the databases."""
+    """Return the workloads that use one of the databases.
+
+    A workload uses a database if it reads one of the database's Secrets or mentions its host name in an environment
+    variable, an argument, or a referenced ConfigMap or Secret. A bare Service name counts only within the same
+    namespace (Kubernetes, "DNS for Services and Pods").
+    """
     texts = {("configMap", *_name(config_map)): "\n".join(_config_map_texts(config_map)) for config_map in config_maps}
     texts |= {("secret", *_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
     return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
@@ -109,7 +112,7 @@ def _secret_texts(secret: Object) -> Iterator[str]:
     for value in (secret.get("data") or {}).values():
         try:
             yield base64.b64decode(value, validate=True).decode(errors="replace")
-        except (binascii.Error, TypeError, ValueError):
+        except (TypeError, ValueError):
             continue
 
 
@@ -122,15 +125,6 @@ def _uses_database(workload: Object, references: DatabaseReferences, texts: Mapp
     pattern = _host_pattern(references, namespace)
     candidates = [*_inline_values(pod), *(texts.get((kind, namespace, name), "") for kind, name in inputs)]
     return pattern is not None and any(pattern.search(text) for text in candidates)
-
-
-def pod_spec(workload: Object) -> Mapping[str, Any]:
-    """Return the spec of a workload's pod template, or an empty mapping."""
-    spec = workload.get("spec") or {}
-    if workload.get("kind") == "CronJob":
-        spec = (spec.get("jobTemplate") or {}).get("spec") or {}
-    pod: Mapping[str, Any] = (spec.get("template") or {}).get("spec") or {}
-    return pod
 
 
 def _containers(pod: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
@@ -193,6 +187,6 @@ def _mounts_claim(workload: Object, claims: Collection[Claim]) -> bool:
 
 def _is_generated_claim(stateful_set: Object, claim: str) -> bool:
     """Return whether the claim's name has the StatefulSet's form ``TEMPLATE-NAME-ORDINAL``."""
-    templates = (stateful_set.get("spec") or {}).get("volumeClaimTemplates") or []
+    templates = fields.items(stateful_set, "spec", "volumeClaimTemplates")
     prefixes = [f"{template['metadata']['name']}-{stateful_set['metadata']['name']}-" for template in templates]
     return any(claim.startswith(prefix) and claim.removeprefix(prefix).isdecimal() for prefix in prefixes)

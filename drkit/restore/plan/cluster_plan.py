@@ -97,55 +97,22 @@ CONCURRENCY_GROUPS: Mapping[str, ConcurrencyGroup] = {
 }
 """The concurrency limit of each action that has one."""
 
-_MACHINES, _CLUSTER, _DATA, _VERIFICATION, _OBJECTS, _TRAFFIC = (
-    "machines",
-    "cluster",
-    "data",
-    "verification",
-    "objects",
-    "traffic",
-)
-
 _DATABASE_CATEGORIES = {
-    database_plan.ROLES: _DATA,
-    database_plan.CREATE: _DATA,
-    database_plan.LOAD: _DATA,
-    database_plan.ANALYZE: _DATA,
-    database_plan.VERIFY: _VERIFICATION,
-    database_plan.RENAME_DATABASE: _DATA,
-    database_plan.SETTINGS: _DATA,
+    **dict.fromkeys((database_plan.ROLES, *_DATABASE_ACTION_GROUPS), "data"),
+    database_plan.VERIFY: "verification",
 }
-
+_ACTIONS_BY_CATEGORY = {
+    "machines": (NETWORK, PROVISION, MARK),
+    "cluster": (K3S, FILES, DATASTORE, FIRST_START, REMOVE_STALE_OBJECTS, START, JOIN, LABELS, CHECK_API),
+    "objects": (APPLY, OWNERS, RESUME_WORKLOADS, PATCHES),
+    "data": (POSTGRES, LOAD_VOLUME, MERGE_FILES, REATTACH, LOAD_DUMP),
+    "verification": (VERIFY_VOLUME, OBJECTS, HEALTH),
+    "traffic": (FENCE, BALANCER, DNS),
+}
 ACTION_CATEGORIES: Final = {
     **_DATABASE_CATEGORIES,
-    **{f"{POD_PREFIX}{action}": kind for action, kind in _DATABASE_CATEGORIES.items()},
-    NETWORK: _MACHINES,
-    PROVISION: _MACHINES,
-    MARK: _MACHINES,
-    K3S: _CLUSTER,
-    FILES: _CLUSTER,
-    DATASTORE: _CLUSTER,
-    FIRST_START: _CLUSTER,
-    REMOVE_STALE_OBJECTS: _CLUSTER,
-    START: _CLUSTER,
-    JOIN: _CLUSTER,
-    LABELS: _CLUSTER,
-    CHECK_API: _CLUSTER,
-    APPLY: _OBJECTS,
-    POSTGRES: _DATA,
-    LOAD_VOLUME: _DATA,
-    MERGE_FILES: _DATA,
-    REATTACH: _DATA,
-    LOAD_DUMP: _DATA,
-    VERIFY_VOLUME: _VERIFICATION,
-    FENCE: _TRAFFIC,
-    OWNERS: _OBJECTS,
-    RESUME_WORKLOADS: _OBJECTS,
-    PATCHES: _OBJECTS,
-    OBJECTS: _VERIFICATION,
-    BALANCER: _TRAFFIC,
-    HEALTH: _VERIFICATION,
-    DNS: _TRAFFIC,
+    **{f"{POD_PREFIX}{action}": category for action, category in _DATABASE_CATEGORIES.items()},
+    **{action: category for category, actions in _ACTIONS_BY_CATEGORY.items() for action in actions},
 }
 """The category that determines each action's color in the report."""
 
@@ -168,7 +135,7 @@ class _StepBuilder:
             clusters=tuple(cluster.name for cluster in spec.clusters),
             volumes=(
                 *(volume.claim for volume in spec.volumes),
-                *(volume.claim for volume in spec.kept_volumes),
+                *(volume.claim for volume in spec.reused_volumes),
                 *(claim for dump in spec.dumps for claim in dump.claims),
             ),
             services=tuple(service for dump in spec.dumps for service in dump.services),
@@ -198,12 +165,7 @@ class _StepBuilder:
         return tuple(self._steps)
 
     def _add(
-        self,
-        action: str,
-        title: str,
-        needs: Iterable[str] = (),
-        name: str = "",
-        details: StepDetails | None = None,
+        self, action: str, title: str, needs: Iterable[str] = (), name: str = "", details: StepDetails | None = None
     ) -> str:
         step = Step(f"{action} {name}".strip(), action, title, tuple(dict.fromkeys(needs)), details or StepDetails())
         self._steps.append(step)
@@ -331,11 +293,11 @@ class _StepBuilder:
         return tuple(added)
 
     def _add_fenced_data(self, before: tuple[str, ...]) -> tuple[str, ...]:
-        """Add the steps that touch storage or start applications which the old cluster had too.
+        """Add the steps that use the old cluster's storage or start its applications.
 
         Each needs the fence directly: a resumed restore repeats the fence, but not the completed steps after it.
         """
-        volumes = [volume for volume in self._spec.kept_volumes if volume.driver == HETZNER_DRIVER]
+        volumes = [volume for volume in self._spec.reused_volumes if volume.driver == HETZNER_DRIVER]
         if volumes and self._spec.provider == HETZNER:
             title = "take over Hetzner volumes: " + ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
             details = ReattachDetails(ids=tuple(int(volume.handle) for volume in volumes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
@@ -69,20 +70,7 @@ def build_database_plan(
     included = included or dumps
     destinations = {item.source.name: matches[item.source.name] for item in included}
     skipped = matches.keys() - destinations.keys()
-    unmatched = [name for name, database in destinations.items() if database is None]
-    if unmatched:
-        raise PreflightFailed(
-            f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
-            f"add it to clusters.{target}.databases, or choose what to restore with --only",
-        )
-    duplicates = sorted(
-        {str(database) for database in destinations.values() if list(destinations.values()).count(database) > 1}
-    )
-    if duplicates:
-        raise PreflightFailed(
-            f"more than one source would go to {', '.join(duplicates)} of target {target}",
-            "choose one of them with --only",
-        )
+    _require_unique_destinations(target, databases, destinations)
     all_roles = any(item.source.kind == "globals" for item in selection.chosen)
     steps: list[Step] = []
     for item in roles_from:
@@ -96,6 +84,19 @@ def build_database_plan(
     return RestorePlan(
         target, tuple(steps), planned_sources((*roles_from, *included), now), (*selection.warnings, *warnings)
     )
+
+
+def _require_unique_destinations(target: str, databases: Sequence[str], destinations: dict[str, str | None]) -> None:
+    if unmatched := [name for name, database in destinations.items() if database is None]:
+        raise PreflightFailed(
+            f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
+            f"add it to clusters.{target}.databases, or choose what to restore with --only",
+        )
+    if duplicates := sorted(str(database) for database, count in Counter(destinations.values()).items() if count > 1):
+        raise PreflightFailed(
+            f"more than one source would go to {', '.join(duplicates)} of target {target}",
+            "choose one of them with --only",
+        )
 
 
 def owner_code_warnings(restore_plan: RestorePlan, sources: Iterable[SourceEntry]) -> list[str]:

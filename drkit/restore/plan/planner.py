@@ -130,9 +130,8 @@ class RestorePlanner:
             try:
                 copies = self._descriptor(older).sources
             except VerificationFailed as error:
-                if (
-                    warning := f"cannot complete the manifests from {older.point.id}: {error.message}"
-                ) not in self.fallbacks:
+                warning = f"cannot complete the manifests from {older.point.id}: {error.message}"
+                if warning not in self.fallbacks:
                     self.fallbacks.append(warning)
                 continue
             earlier += [copy for copy in copies if (copy.name, copy.vault) == (entry.name, older.source.vault)]
@@ -188,16 +187,16 @@ class RestorePlanner:
                 "list the sources with drkit points show, and select databases with --only",
             )
         points, names = {item.point.id for item in selection.chosen}, {item.source.name for item in selection.chosen}
-        servers = [
+        role_sources = [
             item
             for item in _available_sources(request, self.catalog).chosen
             if item.source.kind == "globals" and item.point.id in points
         ]
         # With a single roles source there is no need to read descriptors to find the right one.
-        detailed = self.load_details(servers if len(servers) > 1 else ())
+        detailed = self.load_details(role_sources if len(role_sources) > 1 else ())
         roles = [
             item
-            for item in servers
+            for item in role_sources
             if not detailed or item.source.name in names or _is_server_of(detailed[item.source.name], names)
         ]
         needed = [*selection.chosen, *roles]
@@ -261,13 +260,13 @@ class RestorePlanner:
             for source in objects.point.sources
             if source.kind in {"volumes", "command"} and source.name not in by_name
         )
-        unread = ({**_FAILED_VOLUME, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
-        return (*self._descriptor(objects).volumes, *unread)
+        placeholders = ({**_FAILED_VOLUME, "namespace": parts[0], "claim": parts[-1]} for parts in failed)
+        return (*self._descriptor(objects).volumes, *placeholders)
 
     def resolve_sources(self, restore_plan: RestorePlan) -> list[SelectedSource]:
         """Return the sources of an existing plan, or raise ``NoSuchPoint`` if one is no longer available."""
         sources = []
-        for planned in restore_plan.draws_on:
+        for planned in restore_plan.sources:
             point = self.catalog.find(planned.point)
             source = next((entry for entry in point.stored_sources if entry.name == planned.source), None)
             if source is None:

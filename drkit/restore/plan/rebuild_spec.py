@@ -1,4 +1,4 @@
-"""The specification of a cluster restore, its inputs, and the choice of the restore mode."""
+"""The specification of a cluster restore, the choice of its mode, and where each volume's data comes from."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class DatabaseSpec:
 
 @dataclass(frozen=True)
 class VolumeSpec:
-    """A claim (``NAMESPACE/NAME`` in the new cluster), its archive, and the node that it was on."""
+    """A claim (``NAMESPACE/NAME`` in the new cluster), its archive, its old node, and whether its volume survived."""
 
     claim: str
     archive: ArchiveSpec
@@ -138,7 +138,7 @@ class RebuildSpec:
     empty_volumes: tuple[str, ...] = ()
     volumes: tuple[VolumeSpec, ...] = ()
     dumps: tuple[DumpSpec, ...] = ()
-    kept_volumes: tuple[NetworkVolume, ...] = ()
+    reused_volumes: tuple[NetworkVolume, ...] = ()
     replaced_volumes: tuple[str, ...] = ()
     balancer: bool = False
     dns: tuple[str, ...] = ()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.backup.datastore.detect import DatastoreType
+from drkit.cluster.kube import fields
 from drkit.cluster.referenced_files import missing_message
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
@@ -95,8 +96,8 @@ class _Resolver:
             self._use_archive("topology")
         clusters = self._clusters()
         external, roles = self._external_databases()
-        data = self._plan_volumes(clusters)
-        if not (is_full or manifests or clusters or external or data.volumes or data.dumps):
+        volume_plan = self._plan_volumes(clusters)
+        if not (is_full or manifests or clusters or external or volume_plan.volumes or volume_plan.dumps):
             raise UsageError(
                 "--only: roles cannot be restored into a cluster on their own", "also select its databases"
             )
@@ -114,11 +115,11 @@ class _Resolver:
             databases=external,
             dsn_roles=roles,
             all_roles=bool(self._selected & set(roles)),
-            volumes=tuple(data.volumes),
-            dumps=tuple(data.dumps),
-            kept_volumes=tuple(data.kept.values()),
-            replaced_volumes=tuple(data.replaced),
-            empty_volumes=(*data.empty, *self._empty_databases(clusters)) if is_full else (),
+            volumes=tuple(volume_plan.volumes),
+            dumps=tuple(volume_plan.dumps),
+            reused_volumes=tuple(volume_plan.reused.values()),
+            replaced_volumes=tuple(volume_plan.replaced),
+            empty_volumes=(*volume_plan.empty, *self._empty_databases(clusters)) if is_full else (),
             balancer=takes_traffic and self._has_balancer(),
             dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
             health=takes_traffic and bool(self._config.health),
@@ -251,7 +252,8 @@ class _Resolver:
             if cluster is None:
                 continue
             if source.name not in self._selected:
-                self._warn_skipped(source.name)
+                if self._mode != PARTIAL:
+                    self._warnings.append(f"{source.name} is skipped, and its cluster is not recreated for it")
                 continue
             members = by_cluster.setdefault(cluster, [])
             if self._request.only or not _is_empty_maintenance(source):
@@ -263,10 +265,6 @@ class _Resolver:
             roles_archive = self._use_archive(roles) if roles in self._backup.sources else None
             specs.append(CnpgClusterSpec(f"{renamed.get(namespace, namespace)}/{name}", tuple(members), roles_archive))
         return tuple(specs)
-
-    def _warn_skipped(self, source: str) -> None:
-        if self._mode != PARTIAL:
-            self._warnings.append(f"{source} is skipped, and its cluster is not recreated for it")
 
     def _plan_volumes(self, clusters: Iterable[CnpgClusterSpec]) -> VolumePlan:
         planner = VolumePlanner(self._backup, self._request, self._target, self._mode)
@@ -305,11 +303,10 @@ class _Resolver:
 
     def _version(self) -> str:
         for source, keys in (("datastore", ("k3s",)), ("manifests", ("versions", "kubernetes"))):
-            value: Any = self._backup.sources[source].details if source in self._backup.sources else {}
-            for key in keys:
-                value = value.get(key, {})
-            if isinstance(value, str) and "k3s" in value:
-                return value
+            details = dict(self._backup.sources[source].details) if source in self._backup.sources else {}
+            version = fields.text(details, *keys)
+            if "k3s" in version:
+                return version
         return ""
 
     def _empty_databases(self, restored: Collection[CnpgClusterSpec]) -> tuple[str, ...]:
@@ -341,7 +338,7 @@ def _resolve_provider(name: str, target: Target) -> str:
 
 def _is_empty_maintenance(source: SourceEntry) -> bool:
     """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
-    fingerprint = source.details["proof"]
+    fingerprint = source.details["fingerprint"]
     used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
     return database_plan.is_maintenance(source.name) and not used
 

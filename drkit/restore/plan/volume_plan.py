@@ -33,21 +33,21 @@ class VolumePlan:
     """The decisions about volumes and command sources.
 
     Attributes:
-        kept: the old volumes that stay bound to their claims, by claim.
+        reused: the old volumes that stay bound to their claims, by claim.
         replaced: the names of the PersistentVolumes whose claims get new volumes. The old storage is left alone.
         empty: the claims in use that have neither a backup nor their old volume.
     """
 
     volumes: list[VolumeSpec] = field(default_factory=list)
     dumps: list[DumpSpec] = field(default_factory=list)
-    kept: dict[str, NetworkVolume] = field(default_factory=dict)
+    reused: dict[str, NetworkVolume] = field(default_factory=dict)
     replaced: list[str] = field(default_factory=list)
     empty: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 class VolumePlanner:
-    """Builds the ``VolumePlan`` of one restore."""
+    """Decides where the data of each claim comes from: the volume that outlived the cluster, or the backup."""
 
     def __init__(self, backup: BackupContents, request: RestoreRequest, target: Target, mode: str) -> None:
         self._backup, self._request, self._target, self._mode = backup, request, target, mode
@@ -66,15 +66,12 @@ class VolumePlanner:
             PreflightFailed: a volume may still exist, but cannot be attached to the target.
         """
         is_full = self._mode != PARTIAL
-        for volume in self._old.values() if is_full else ():
-            if self._keeps(volume, restored_clusters):
-                self._plan.kept[volume.claim] = volume
-            else:
-                self._plan.replaced.append(volume.name)
+        if is_full:
+            self._decide_old_volumes(restored_clusters)
         for source in self._backup.of_kind("volumes"):
             if source.name in selected:
                 self._add_files(source)
-            elif is_full and source.name.partition("/")[2] not in self._plan.kept:
+            elif is_full and source.name.partition("/")[2] not in self._plan.reused:
                 self._warn(f"{source.name} is skipped: its volume will be empty")
         for source in self._backup.of_kind("command"):
             if source.name in selected:
@@ -85,6 +82,13 @@ class VolumePlanner:
             self._add_empty()
         self._plan.empty = list(dict.fromkeys(self._plan.empty))
         return self._plan
+
+    def _decide_old_volumes(self, restored_clusters: Collection[str]) -> None:
+        for volume in self._old.values():
+            if self._keeps(volume, restored_clusters):
+                self._plan.reused[volume.claim] = volume
+            else:
+                self._plan.replaced.append(volume.name)
 
     def _rename(self, name: str) -> str:
         namespace, _, rest = name.partition("/")
@@ -139,28 +143,28 @@ class VolumePlanner:
 
     def _add_files(self, source: SourceEntry) -> None:
         claim = source.name.partition("/")[2]
-        old, kept = self._old.get(claim), claim in self._plan.kept
-        if old and kept and old.driver == HETZNER_DRIVER:
+        old, reused = self._old.get(claim), claim in self._plan.reused
+        if old and reused and old.driver == HETZNER_DRIVER:
             self._warn(f"{source.name} is not loaded: Hetzner volume {old.handle} has newer data; {_USE_BACKUP}")
         elif old and self._has_no_replacement(claim):
             self._warn(f"{source.name} is skipped: nothing provisions a replacement for the static volume {old.name}")
             self._plan.empty.append(claim)
         else:
             archive, node = ArchiveSpec(source.name, source.size), str(source.details.get("node", ""))
-            self._plan.volumes.append(VolumeSpec(self._rename(claim), archive, node, survived=kept))
+            self._plan.volumes.append(VolumeSpec(self._rename(claim), archive, node, survived=reused))
 
     def _add_dump(self, source: SourceEntry) -> None:
         entry = source.details["entry"]
         namespace, preset = entry["workload"].partition("/")[0], PRESETS[entry.get("preset")]
         claims = [f"{namespace}/{name}" for name in source.details["claims"]]
-        kept = [claim for claim in claims if claim in self._plan.kept]
-        if kept and self._request.volumes != FROM_BACKUP:
+        reused = [claim for claim in claims if claim in self._plan.reused]
+        if reused and self._request.volumes != FROM_BACKUP:
             self._warn(
-                f"{source.name} is not loaded: {kept[0]} keeps its volume, which has newer data;"
+                f"{source.name} is not loaded: {reused[0]} keeps its volume, which has newer data;"
                 f" to load it anyway, restore with --only {source.name} afterwards"
             )
             filled = {volume.claim for volume in self._plan.volumes}
-            for claim in sorted(set(claims) - set(kept) - filled):
+            for claim in sorted(set(claims) - set(reused) - filled):
                 self._warn(f"the volume {claim} will be empty, because {source.name} is not loaded")
                 self._plan.empty.append(claim)
         elif static := [claim for claim in claims if self._has_no_replacement(claim)]:
@@ -176,7 +180,7 @@ class VolumePlanner:
                     claims=tuple(map(self._rename, claims)),
                     services=tuple(self._rename(f"{namespace}/{name}") for name in source.details["services"]),
                     needs_fence=not preset.is_server
-                    or any(name.startswith(f"{namespace}/") for name in self._plan.kept),
+                    or any(name.startswith(f"{namespace}/") for name in self._plan.reused),
                     stage=_DUMP_STAGES.get(preset.name, 0),
                 )
             )
@@ -184,7 +188,7 @@ class VolumePlanner:
     def _add_empty(self) -> None:
         for volume in self._backup.volumes:
             name = f"{volume['namespace']}/{volume['claim']}"
-            if name in self._plan.kept:
+            if name in self._plan.reused:
                 continue
             users = f", used by {', '.join(volume['used_by'])}" if volume["used_by"] else ""
             self._warn(f"the volume {name} has no backup and will be empty{users}")

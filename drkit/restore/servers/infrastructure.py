@@ -90,11 +90,8 @@ class Infrastructure:
         is_conclusive = partial(
             old_cluster.silence_is_evidence, routes=old_cluster.read_routes(), has_health_urls=bool(urls)
         )
-        answers = (
-            ()
-            if self._may_have_traffic(results, address_reused=address_reused)
-            else old_cluster.probe_health_urls(urls)
-        )
+        may_have_traffic = self._may_have_traffic(results, address_reused=address_reused)
+        answers = () if may_have_traffic else old_cluster.probe_health_urls(urls)
         return old_cluster.OldClusterState(
             probed,
             old_cluster.probe_endpoints(probed),
@@ -128,9 +125,9 @@ class Infrastructure:
         if self.request.old_is_dead:
             return
         fenced = results.get(cluster_plan.FENCE, {}).get("powered_off", ())
-        objection = old_cluster.objection_to_cutover(self.probe_old_cluster(results), fenced)
-        if objection is not None:
-            raise PreflightFailed(*objection)
+        blocker = old_cluster.objection_to_cutover(self.probe_old_cluster(results), fenced)
+        if blocker is not None:
+            raise PreflightFailed(*blocker)
 
     def require_servers_exist(self, results: Mapping[str, Mapping[str, Any]]) -> None:
         """Raise ``PreflightFailed`` if a server that an earlier attempt created no longer exists."""
@@ -158,9 +155,9 @@ class Infrastructure:
         """
         state = self.probe_old_cluster(results)
         may_switch_off = self.request.replace or self.request.switch_off
-        objection = old_cluster.objection_to_restore(state, may_switch_off=may_switch_off, must_be_off=must_be_off)
-        if objection is not None:
-            raise PreflightFailed(*objection)
+        blocker = old_cluster.objection_to_restore(state, may_switch_off=may_switch_off, must_be_off=must_be_off)
+        if blocker is not None:
+            raise PreflightFailed(*blocker)
         return state
 
 

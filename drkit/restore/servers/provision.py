@@ -1,4 +1,4 @@
-"""The plan actions that provision servers (``network``, ``server``, ``mark``) and their preflight checks.
+"""The plan actions that provision servers (``network``, ``server``, ``mark``) and the checks on old and new ones.
 
 The actions are idempotent, because every created resource is labeled with the restore id. They also report which
 external settings still refer to the old addresses.
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from drkit.providers.desired_resources import DesiredFirewall
     from drkit.providers.provider import ProvisionedServer
     from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.step_details import Role
     from drkit.restore.servers.infrastructure import Infrastructure
 
 
@@ -155,7 +156,7 @@ def _wait_for_ssh(node: Node, deadline: float) -> None:
             return
 
 
-def _wait_for_addresses(node: Node, role: Any, server: ProvisionedServer, deadline: float) -> NewNode:
+def _wait_for_addresses(node: Node, role: Role, server: ProvisionedServer, deadline: float) -> NewNode:
     """Wait for the server's private interface, which may come up after the public one."""
     while True:
         try:
@@ -173,11 +174,10 @@ def _wait_for_addresses(node: Node, role: Any, server: ProvisionedServer, deadli
         process.pause(_POLL_SECONDS)
 
 
-def build_new_node(server: ProvisionedServer, role: Any, host: Mapping[str, Any]) -> NewNode | None:
+def build_new_node(server: ProvisionedServer, role: Role, host: Mapping[str, Any]) -> NewNode | None:
     """Choose a new node's addresses, or return None if its internal address is not on an interface yet.
 
     Args:
-        role: ``server`` or ``agent``.
         host: the interfaces and routes that the machine reports.
     """
     interfaces = {
@@ -187,9 +187,8 @@ def build_new_node(server: ProvisionedServer, role: Any, host: Mapping[str, Any]
     if internal and internal[0] not in interfaces:
         return None
     if not internal:
-        internal = tuple(
-            _first_per_family(address for address in server.public if address in interfaces)
-        ) or _default_route_addresses(host, interfaces)
+        public = tuple(_first_per_family(address for address in server.public if address in interfaces))
+        internal = public or _default_route_addresses(host, interfaces)
     if not internal:
         return None
     external, interface = tuple(_first_per_family(server.public)), interfaces[internal[0]]
@@ -199,9 +198,9 @@ def build_new_node(server: ProvisionedServer, role: Any, host: Mapping[str, Any]
 def _first_per_family(addresses: Iterable[str]) -> Iterator[str]:
     seen: set[int] = set()
     for address in addresses:
-        kind = ip_family(address)
-        if kind and kind not in seen:
-            seen.add(kind)
+        family = ip_family(address)
+        if family and family not in seen:
+            seen.add(family)
             yield address
 
 

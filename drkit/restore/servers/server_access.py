@@ -25,7 +25,6 @@ from drkit.restore.plan import cluster_plan
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from types import TracebackType
 
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config
@@ -42,7 +41,8 @@ class TargetMachines:
     """The machines of a restore. A thread-safe context manager that closes their SSH connections on exit."""
 
     def __init__(self, plan: RestorePlan, config: Config) -> None:
-        self._planned = planned_nodes(plan)
+        self.planned: Mapping[str, NodeDetails] = planned_nodes(plan)
+        """The plan's machines by name, starting with the first server."""
         target = config.clusters[plan.target]
         self._section = f"clusters.{plan.target}"
         self._creates_servers = target.creates_servers
@@ -55,20 +55,13 @@ class TargetMachines:
         self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._cleanup.close()
-
-    @property
-    def planned(self) -> Mapping[str, NodeDetails]:
-        """The plan's machines by name, starting with the first server."""
-        return self._planned
 
     @property
     def first(self) -> str:
         """The name of the first server, which the others join."""
-        return next(iter(self._planned))
+        return next(iter(self.planned))
 
     def public_keys(self) -> tuple[str, ...]:
         """Return the public keys to authorize on new servers, or raise ``ConfigurationError``."""
@@ -76,7 +69,7 @@ class TargetMachines:
 
     def server(self, name: str, call: StepCall) -> ProvisionedServer:
         """Return the provider's server. The machine's ``server`` step must be done."""
-        return server_from_result(self._result(name, call))
+        return server_from_result(call.results[f"{cluster_plan.PROVISION} {name}"])
 
     def node(self, name: str, call: StepCall) -> Node:
         """Return a lazy connection to a machine whose ``server`` step is done."""
@@ -84,11 +77,11 @@ class TargetMachines:
 
     def machine(self, name: str, call: StepCall) -> NewNode:
         """Return a machine's node settings. Its own and the first server's ``server`` steps must be done."""
-        return node_from_results(self._planned, name, call.results)
+        return node_from_results(self.planned, name, call.results)
 
     def addresses(self, results: Mapping[str, Mapping[str, Any]]) -> frozenset[str]:
         """Return all addresses of the machines provisioned so far."""
-        steps = (f"{cluster_plan.PROVISION} {name}" for name in self._planned)
+        steps = (f"{cluster_plan.PROVISION} {name}" for name in self.planned)
         servers = [server_from_result(results[step]) for step in steps if step in results]
         return frozenset(address for server in servers for address in (server.address, *server.public, *server.private))
 
@@ -107,9 +100,6 @@ class TargetMachines:
                     self._cleanup.callback(node.close)
                 self._nodes[name] = node
             return self._nodes[name]
-
-    def _result(self, name: str, call: StepCall) -> Mapping[str, Any]:
-        return call.results[f"{cluster_plan.PROVISION} {name}"]
 
     def _pin_host_keys(self, name: str, server: ProvisionedServer) -> SshConfig:
         """Write the server's host keys to a temporary known_hosts file and return SSH settings that use it."""
@@ -166,12 +156,10 @@ def target_ssh_settings(target: SshConfig, cluster: SshConfig, *, creates_server
     """
     if any(value is not None for _, value in target):
         settings = target
+    elif creates_servers:
+        settings = SshConfig(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump)
     else:
-        settings = (
-            SshConfig(key=cluster.key, known_hosts=cluster.known_hosts, jump=cluster.jump)
-            if creates_servers
-            else cluster
-        )
+        settings = cluster
     return settings.model_copy(update={"user": _ROOT}) if creates_servers and settings.user is None else settings
 
 

@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 
 
 _START_SECONDS = 600.0
-_POLL_SECONDS = 2.0
+_START_POLL_SECONDS = 2.0
 _MAX_SHOWN = 5
 _NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
 
 
 class CommandSteps:
-    """The action that restores command sources."""
+    """The action that loads the dump of a command source into its workload, and compares the record counts."""
 
     def __init__(self, context: RestoreContext, admin_api: AdminApi) -> None:
         self._context, self._admin_api = context, admin_api
@@ -127,7 +127,7 @@ def _start_workload(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
         except SourceFailed as error:
             if time.monotonic() > deadline:
                 raise SourceFailed(f"not ready within {_START_SECONDS:.0f} s: {error.message}") from error
-        process.pause(_POLL_SECONDS)
+        process.pause(_START_POLL_SECONDS)
 
 
 def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:

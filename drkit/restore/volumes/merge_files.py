@@ -29,11 +29,13 @@ def merge_files(
 ) -> tuple[int, list[str]]:
     """Restore and verify the files under the paths. Idempotent, and deletes no other file.
 
+    The volume may be in use, so the files are unpacked in a staging directory and then renamed into place.
+
     Args:
-        prefer: the value of ``--volumes``, which decides about files that differ.
+        prefer: the value of ``--volumes``, which decides whether differing files are overwritten.
 
     Returns:
-        The number of restored files, and the names of the remaining entries that are not as in the backup.
+        The number of restored files, and the names of the remaining entries that differ from the backup.
 
     Raises:
         TargetNotEmpty: see ``select_writes``.
@@ -48,7 +50,7 @@ def merge_files(
         if writes:
             subset = ArchiveSubset(vault, source, {".": expected["."], **writes})
             node.pipe(volume_archive.stage_command(path), subset.blocks(), size=subset.size)
-            # A new directory takes its contents with it.
+            # Renaming a new directory moves its contents too.
             roots = [name for name in writes if volume_archive.parents(name)[0] not in writes]
             names = "".join(f"{name}\0" for name in roots).encode("utf-8", "surrogateescape")
             node.pipe(volume_archive.publish_command(path, subset.link_targets), [names], size=len(names))
@@ -57,9 +59,9 @@ def merge_files(
             node.pipe(volume_archive.unstage_command(path), (), size=0)
     actual = volume_archive.read_from_node(node, command, volume_archive.index_archive)
     directory.require_mounted()
-    if wrong := [name for name, file in writes.items() if not _matches(file, actual.get(name))]:
+    if mismatched := [name for name, file in writes.items() if not _matches(file, actual.get(name))]:
         raise VerificationFailed(
-            f"{source.name}: restored files differ from the backup: {format_names(wrong)}",
+            f"{source.name}: restored files differ from the backup: {format_names(mismatched)}",
             "stop the application that changes them, then restore again with --volumes backup",
         )
     others = [name for name, file in actual.items() if not _matches(file, expected.get(name))]
@@ -76,9 +78,9 @@ def select_writes(
     """
     writes = {name: file for name, file in expected.items() if not _matches(file, current.get(name))}
     conflicts = [name for name in writes if name in current]
-    if retyped := [name for name in conflicts if writes[name].is_directory or current[name].is_directory]:
+    if type_changes := [name for name in conflicts if writes[name].is_directory or current[name].is_directory]:
         raise TargetNotEmpty(
-            f"a directory in only one of the volume and the backup: {format_names(retyped)}; nothing was changed",
+            f"a directory in only one of the volume and the backup: {format_names(type_changes)}; nothing was changed",
             "rename these entries in the volume, then restore again",
         )
     if prefer == KEEP_EXISTING:

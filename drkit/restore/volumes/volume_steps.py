@@ -1,4 +1,4 @@
-"""The plan actions that restore and verify the files of persistent volumes.
+"""The plan actions that restore and verify the data of workloads: volume files and the dumps of command sources.
 
 A claim normally gets its volume when its first pod is scheduled. No pod may run yet, so drkit sets the
 scheduler's annotation ``volume.kubernetes.io/selected-node`` itself. It selects the replacement of the old node, so
@@ -137,7 +137,7 @@ class VolumeSteps:
             actual = list_volume(directory.node, directory.path)
         if actual.digest == source.details["digest"]:
             return {"files": actual.files, "bytes": actual.size}
-        # Not open_checked: the volume holds this copy, so no other one may take its place.
+        # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
         with self._context.vaults[source.vault].open(source.archive) as reader:
             expected = volume_archive.list_archive(ChecksumReader(reader, source))
         differences = volume_archive.diff_listings(expected, actual) or ["the archive does not match its descriptor"]

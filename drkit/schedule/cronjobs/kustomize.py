@@ -77,17 +77,13 @@ def render_tree(
     planned = plan_cronjobs(config, sizes, previous_shares)
     files = _render_base()
     secrets = []
-    directories = []
     for job in planned:
-        directories.append(job.directory)
         documents, keys = pod_configs(config, job)
         secret = RequiredSecret(job.namespace, job.name, keys)
         secrets.append(secret)
         job_files = _render_job_overlay(config, job, documents, secret)
         files |= {f"overlays/{overlay}/{job.directory}/{name}": text for name, text in job_files.items()}
-    files |= {
-        f"overlays/{overlay}/{name}": text for name, text in _render_overlay_root(config, planned, directories).items()
-    }
+    files |= {f"overlays/{overlay}/{name}": text for name, text in _render_overlay_root(config, planned).items()}
     return KustomizeTree(planned, files, tuple(secrets), unsupported_jobs(config))
 
 
@@ -97,7 +93,7 @@ def _render_base() -> dict[str, str]:
         parts = {
             "cronjob.yaml": [pods.cron_job(component)],
             "network.yaml": [permissions.network_policy(component)],
-            "rights.yaml": [permissions.service_account(component), *permissions.base_roles(component)],
+            "rbac.yaml": [permissions.service_account(component), *permissions.base_roles(component)],
             "storage.yaml": [pods.state_claim(component)],
         }
         kustomization = {**_KUSTOMIZE, "resources": sorted(parts)}
@@ -106,7 +102,7 @@ def _render_base() -> dict[str, str]:
     return files
 
 
-def _render_overlay_root(config: Config, planned: Iterable[CronJobSpec], directories: list[str]) -> dict[str, str]:
+def _render_overlay_root(config: Config, planned: tuple[CronJobSpec, ...]) -> dict[str, str]:
     """Render the Namespace and the roles in other namespaces."""
     job_namespace = config.cronjobs.namespace
     namespace = {
@@ -121,8 +117,8 @@ def _render_overlay_root(config: Config, planned: Iterable[CronJobSpec], directo
         roles += permissions.source_roles(config, job)
         if job.component == DRILLS:
             roles += permissions.lease_roles(job.component, job_namespace)
-    parts = {"namespace.yaml": [namespace]} | ({"rights.yaml": roles} if roles else {})
-    kustomization = {**_KUSTOMIZE, "resources": [*sorted(parts), *directories]}
+    parts = {"namespace.yaml": [namespace]} | ({"rbac.yaml": roles} if roles else {})
+    kustomization = {**_KUSTOMIZE, "resources": [*sorted(parts), *(job.directory for job in planned)]}
     return {name: _yaml(objects) for name, objects in parts.items()} | {_KUSTOMIZATION: _yaml([kustomization])}
 
 
@@ -287,9 +283,10 @@ def obsolete_directories(tree: KustomizeTree, root: Path, overlay: str) -> list[
 
 def read_previous_shares(root: Path | None, overlay: str) -> dict[str, int]:
     """Return the share of each database in an existing tree."""
+    if root is None:
+        return {}
     shares: dict[str, int] = {}
-    directory = None if root is None else root / "overlays" / overlay
-    for file in sorted(directory.glob("*databases-*/drkit-*.yaml")) if directory is not None else ():
+    for file in sorted((root / "overlays" / overlay).glob("*databases-*/drkit-*.yaml")):
         number = file.stem.partition("-")[2]
         if not number.isdecimal():
             continue

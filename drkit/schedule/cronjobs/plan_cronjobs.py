@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from datetime import datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from cronsim import CronSim
 
-from drkit.common.config.sections import DATABASES as DATABASES_VAULT
+from drkit.common.config import sections
 from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase
 from drkit.common.config.shares import group_databases
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError
 from drkit.monitor.notify import job_events
-from drkit.schedule import jobs as scheduled
+from drkit.schedule.jobs import configured_jobs
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Database
-    from drkit.schedule.jobs import CronSchedule
+    from drkit.schedule.jobs import CronSchedule, ScheduledJob
 
 
 COMPONENTS = ("databases", "external-databases", "everything", "prune", "verify", "verify-deep", "drills")
@@ -40,7 +40,8 @@ _COMPONENT_BY_KIND: Final = {
     job_events.PRUNE: PRUNE,
     job_events.VERIFY: VERIFY,
     job_events.VERIFY_DEEP: VERIFY_DEEP,
-} | {job_events.DRILLS: DRILLS}
+    job_events.DRILLS: DRILLS,
+}
 """The job kinds that map to exactly one CronJob.
 
 Some kinds cannot run in a pod: ``harden`` needs write access to the cluster and its servers, ``reap`` needs the tokens
@@ -57,7 +58,7 @@ class CronJobSpec:
 
     Attributes:
         component: one of ``COMPONENTS``; determines the permissions.
-        scheduled: the name of the ``drkit schedule`` job that it runs.
+        job_name: the name of the ``drkit schedule`` job that it runs.
         kind: the kind of that job.
         limit: the time limit in seconds.
         databases: the databases to back up, per pod. Most jobs have one pod.
@@ -126,7 +127,7 @@ def plan_cronjobs(
     """
     _check_supported(config)
     planned: list[CronJobSpec] = []
-    for job in scheduled.configured_jobs(config, Path(), in_pods=True):
+    for job in configured_jobs(config, Path(), in_pods=True):
         timing = (job.times, job.limit)
         if job.name == f"{job_events.BACKUP}/databases":
             planned += _database_jobs(config, job, sizes, previous_shares)
@@ -147,7 +148,7 @@ def plan_cronjobs(
 def unsupported_jobs(config: Config) -> dict[str, str]:
     """Return a hint for each scheduled job that no CronJob runs, by job name."""
     hints: dict[str, str] = {}
-    for job in scheduled.configured_jobs(config, Path(), in_pods=True):
+    for job in configured_jobs(config, Path(), in_pods=True):
         if job.kind not in {job_events.BACKUP, *_COMPONENT_BY_KIND}:
             hints[job.name] = f"run it on a host with drkit schedule once {job.name}"
         elif job.name == f"{job_events.BACKUP}/databases" and not config.databases:
@@ -186,9 +187,9 @@ def _check_supported(config: Config) -> None:
             "drills.watchdog: local: the watchdog would die with the pod and leave the server powered off",
             "set it to a host with SSH access; if a drill targets that host, another node takes over",
         )
-    if config.cronjobs.shares > 1 and any(entry.vaults != [DATABASES_VAULT] for entry in config.databases):
+    if config.cronjobs.shares > 1 and any(entry.vaults != [sections.DATABASES] for entry in config.databases):
         raise ConfigurationError(
-            f"cronjobs.shares: databases that are split across pods can only use the vault {DATABASES_VAULT}",
+            f"cronjobs.shares: databases that are split across pods can only use the vault {sections.DATABASES}",
             "remove databases[].vaults or cronjobs.shares",
         )
 
@@ -204,7 +205,7 @@ def used_vaults(config: Config, job: CronJobSpec, databases: Iterable[Database])
 
 
 def _database_jobs(
-    config: Config, backup: scheduled.ScheduledJob, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
+    config: Config, backup: ScheduledJob, sizes: Mapping[str, int], previous_shares: Mapping[str, int]
 ) -> list[CronJobSpec]:
     groups = group_databases(config, sizes, previous_shares)
     several = sum(bool(group.namespace) for group in groups) > 1
@@ -283,5 +284,5 @@ def _times_on_day(times: CronSchedule, day: datetime) -> Iterator[datetime]:
 
 
 def _time_exists(at: datetime, zone: tzinfo) -> bool:
-    from_utc = at.replace(tzinfo=zone).astimezone(load_time_zone("UTC")).astimezone(zone)
+    from_utc = at.replace(tzinfo=zone).astimezone(UTC).astimezone(zone)
     return from_utc.replace(tzinfo=None) == at

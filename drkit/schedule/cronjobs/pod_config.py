@@ -37,7 +37,7 @@ _LOCK_WAIT: Final = 3600.0
 
 @dataclass
 class SecretKeys:
-    """Collects the keys of a job's Secret with their descriptions."""
+    """The keys of a job's Secret, with their descriptions."""
 
     keys: dict[str, str] = field(default_factory=dict)
 
@@ -72,9 +72,8 @@ def _pod_config(
     }
     if job.kind == job_events.BACKUP:
         scheduled_vault = DATABASES if job.component in DATABASE_COMPONENTS else CLUSTER
-        vaults.setdefault(scheduled_vault, _vault(config, job, scheduled_vault, "", secret))["schedule"] = (
-            job.times.cron
-        )
+        vaults.setdefault(scheduled_vault, _vault(config, job, scheduled_vault, "", secret))
+        vaults[scheduled_vault]["schedule"] = job.times.cron
     if job.is_shared:
         document["sealing"] = "later"
     else:
@@ -85,15 +84,22 @@ def _pod_config(
         document["databases"] = [_database(_with_vault_suffix(database, suffix), secret) for database in databases]
     if config.proofs != "rows":
         document["proofs"] = config.proofs
-    if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.volumes:
-        document["volumes"] = [volume.model_dump(exclude_defaults=True) for volume in config.volumes]
-    if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.command_sources:
-        document["command_sources"] = [entry.model_dump(exclude_defaults=True) for entry in config.command_sources]
-    if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS and config.server_files.extra:
-        document["server_files"] = {"extra": list(config.server_files.extra)}
+    if job.component not in DATABASE_COMPONENTS | VAULT_COMPONENTS:
+        document |= _cluster_sources(config)
     if job.component == DRILLS:
         document |= _drills(config, secret)
     return document
+
+
+def _cluster_sources(config: Config) -> dict[str, Any]:
+    sections: dict[str, Any] = {}
+    if config.volumes:
+        sections["volumes"] = [volume.model_dump(exclude_defaults=True) for volume in config.volumes]
+    if config.command_sources:
+        sections["command_sources"] = [entry.model_dump(exclude_defaults=True) for entry in config.command_sources]
+    if config.server_files.extra:
+        sections["server_files"] = {"extra": list(config.server_files.extra)}
+    return sections
 
 
 def _sealing_pod_config(config: Config, job: CronJobSpec, secret: SecretKeys) -> dict[str, Any]:

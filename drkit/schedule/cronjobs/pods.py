@@ -1,7 +1,7 @@
-"""The CronJob and PersistentVolumeClaim of each component in the kustomize base.
+"""The Kubernetes objects of each component: its CronJob, volume claim, RBAC roles and network policy.
 
-Pods meet the restricted Pod Security Standard. Field reference:
-https://kubernetes.io/docs/reference/kubernetes-api/workload-resources/cron-job-v1/
+Pods meet the restricted Pod Security Standard. The roles are those of ``drkit/cluster/rbac*.yaml``, reduced to what
+each job needs. Field reference: https://kubernetes.io/docs/reference/kubernetes-api/workload-resources/cron-job-v1/
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from drkit.cluster.kube.api import APPLICATION
-from drkit.schedule.cronjobs.plan_cronjobs import COMPONENTS, DRILLS, EVERYTHING, VAULT_COMPONENTS
+from drkit.schedule.cronjobs.plan_cronjobs import DRILLS, EVERYTHING, VAULT_COMPONENTS
 from drkit.schedule.cronjobs.pod_config import CONFIG_DIR, SECRETS_DIR
 
 IMAGE: Final = "drkit"
@@ -43,7 +43,6 @@ def metadata(component: str, **overrides: Any) -> dict[str, Any]:
 
 def cron_job(component: str) -> dict[str, Any]:
     """Return the CronJob, suspended until an overlay sets its schedule."""
-    assert component in COMPONENTS  # noqa: S101 - callers iterate over COMPONENTS
     return {
         "apiVersion": "batch/v1",
         "kind": "CronJob",

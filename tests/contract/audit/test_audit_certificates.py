@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from drkit.vault.vault import VaultReader
 
 
-FAMILY = {"k3s-certificate-ends", "etcd-certificate-ends", "authority-ends", "ingress-certificate-ends"}
+FAMILY = {"k3s-certificate-expiring", "etcd-certificate-expiring", "authority-expiring", "ingress-certificate-expiring"}
 
 
 def in_days(days: float) -> datetime:
@@ -75,13 +75,13 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
 
 
 @pytest.fixture
-def tls(tmp_path: Path) -> Path:
+def tls_directory(tmp_path: Path) -> Path:
     """Create a k3s TLS directory with certificates and unrelated files."""
     directory = tmp_path / "server" / "tls"
     (directory / "etcd").mkdir(parents=True)
     root = Authority("root", in_days(100))
     server, etcd = Authority("k3s-server-ca", in_days(3000), root), Authority("etcd-server-ca", in_days(3600))
-    listening = {"kind": "Secret", "data": {"tls.crt": base64.b64encode(server.sign("k3s", in_days(5))).decode()}}
+    serving_secret = {"kind": "Secret", "data": {"tls.crt": base64.b64encode(server.sign("k3s", in_days(5))).decode()}}
     files = {
         # This CA is valid for years, but its root expires soon.
         "server-ca.crt": server.pem + root.pem,
@@ -90,7 +90,7 @@ def tls(tmp_path: Path) -> Path:
         "server-ca.key": b"hidden",
         "client-admin.crt": server.sign("admin", in_days(20)) + server.pem,
         "serving-kube-apiserver.crt": server.sign("kube-apiserver", in_days(300)),
-        "dynamic-cert.json": json.dumps(listening).encode(),
+        "dynamic-cert.json": json.dumps(serving_secret).encode(),
         "etcd/server-ca.crt": etcd.pem,
         "etcd/client.crt": etcd.sign("client", in_days(29)),
         "etcd/peer-server-client.crt": etcd.sign("peer", in_days(300)),
@@ -101,65 +101,67 @@ def tls(tmp_path: Path) -> Path:
     return directory
 
 
-def back_up_and_audit(site: ClusterSite, *more: Source) -> tuple[AuditSnapshot, AuditResult]:
+def back_up_and_audit(site: ClusterSite, *extra_sources: Source) -> tuple[AuditSnapshot, AuditResult]:
     """Back up the cluster and audit the recovery point without access to the cluster."""
     run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
-    sealed = run.execute(BackupRequest(sources=[ManifestsSource(connect(site.api.access)), *more])).descriptor
+    sealed = run.execute(BackupRequest(sources=[ManifestsSource(connect(site.api.access)), *extra_sources])).descriptor
     site.api.resources.clear()
     snapshot = snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
     return snapshot, run_audit(snapshot, "docfast", sealed.id)
 
 
-def test_expiring_certificates_are_reported_with_their_location(site: ClusterSite, tls: Path) -> None:
-    snapshot, found = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
-    ending = {(rule.id, finding.what) for rule, finding in found.findings() if rule.id in FAMILY}
-    assert ending == {
-        ("k3s-certificate-ends", "k3s-mgr: tls/client-admin.crt"),
-        ("k3s-certificate-ends", "k3s-mgr: tls/dynamic-cert.json"),
-        ("etcd-certificate-ends", "k3s-mgr: tls/etcd/client.crt"),
-        ("authority-ends", "k3s-mgr: tls/server-ca.crt"),
-        ("ingress-certificate-ends", "Secret docfast/certificate"),
+def test_expiring_certificates_are_reported_with_their_location(site: ClusterSite, tls_directory: Path) -> None:
+    snapshot, audit = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)))
+    expiring = {(rule.id, finding.subject) for rule, finding in audit.findings() if rule.id in FAMILY}
+    assert expiring == {
+        ("k3s-certificate-expiring", "k3s-mgr: tls/client-admin.crt"),
+        ("k3s-certificate-expiring", "k3s-mgr: tls/dynamic-cert.json"),
+        ("etcd-certificate-expiring", "k3s-mgr: tls/etcd/client.crt"),
+        ("authority-expiring", "k3s-mgr: tls/server-ca.crt"),
+        ("ingress-certificate-expiring", "Secret docfast/certificate"),
     }
-    root = next(finding for rule, finding in found.findings() if rule.id == "authority-ends")
-    assert root.said.endswith((", in 99 days", ", in 100 days"))
-    assert not FAMILY & {result.rule.id for result in found.rule_results if result.skip_reason}
+    root = next(finding for rule, finding in audit.findings() if rule.id == "authority-expiring")
+    assert root.message.endswith((", in 99 days", ", in 100 days"))
+    assert not FAMILY & {result.rule.id for result in audit.rule_results if result.skip_reason}
     assert "hidden" not in str(snapshot)
     assert base64.b64encode(b"hidden").decode() not in str(snapshot)
 
 
-def test_every_format_notes_that_kubelet_certificates_are_unchecked(site: ClusterSite, tls: Path) -> None:
-    _, found = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
-    assert [note.partition(" are ")[0] for note in found.limitations] == ["kubelet and kube-proxy certificates"]
-    assert found.as_json()["untold"] == list(found.limitations)
-    assert f"  {found.limitations[0]}" in list(audit_report.render_text(found))
-    assert found.limitations[0] in audit_report.render_html(found, {})
-    notes = render_sarif(found)["runs"][0]["invocations"][0]["toolExecutionNotifications"]
-    assert {"level": "note", "message": {"text": found.limitations[0]}} in notes
+def test_every_format_notes_that_kubelet_certificates_are_unchecked(site: ClusterSite, tls_directory: Path) -> None:
+    _, audit = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)))
+    assert [note.partition(" are ")[0] for note in audit.limitations] == ["kubelet and kube-proxy certificates"]
+    assert audit.as_json()["limitations"] == list(audit.limitations)
+    assert f"  {audit.limitations[0]}" in list(audit_report.render_text(audit))
+    assert audit.limitations[0] in audit_report.render_html(audit, {})
+    notes = render_sarif(audit)["runs"][0]["invocations"][0]["toolExecutionNotifications"]
+    assert {"level": "note", "message": {"text": audit.limitations[0]}} in notes
 
 
 def test_only_ingress_certificates_are_checked_without_server_files(site: ClusterSite) -> None:
     """The datastore also has the CAs, but they are encrypted with the token from the server files."""
-    _, found = back_up_and_audit(site)
-    unchecked = {result.rule.id: result.skip_reason for result in found.rule_results if result.skip_reason}
-    assert FAMILY & unchecked.keys() == FAMILY - {"ingress-certificate-ends"}
-    assert "k3s-mgr: certificates not checked: this point has no server files" in unchecked["authority-ends"]
-    assert "encrypted with the cluster's token" in unchecked["authority-ends"]
-    assert "ingress-certificate-ends" in {rule.id for rule, _ in found.findings()}
+    _, audit = back_up_and_audit(site)
+    unchecked = {result.rule.id: result.skip_reason for result in audit.rule_results if result.skip_reason}
+    assert FAMILY & unchecked.keys() == FAMILY - {"ingress-certificate-expiring"}
+    assert "k3s-mgr: certificates not checked: this point has no server files" in unchecked["authority-expiring"]
+    assert "encrypted with the cluster's token" in unchecked["authority-expiring"]
+    assert "ingress-certificate-expiring" in {rule.id for rule, _ in audit.findings()}
 
 
-def test_server_without_files_is_reported_and_others_are_audited(site: ClusterSite, tls: Path) -> None:
-    another = {**reference()["nodes"][0], "metadata": {**reference()["nodes"][0]["metadata"], "name": "k3s-s1"}}
-    site.api.add(resource("nodes", "Node", namespaced=False), another)
-    _, found = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)))
-    assert found.limitations[0].startswith("k3s-s1: certificates not checked")
-    assert "authority-ends" in {rule.id for rule, _ in found.findings()}
+def test_server_without_files_is_reported_and_others_are_audited(site: ClusterSite, tls_directory: Path) -> None:
+    second_server = {**reference()["nodes"][0], "metadata": {**reference()["nodes"][0]["metadata"], "name": "k3s-s1"}}
+    site.api.add(resource("nodes", "Node", namespaced=False), second_server)
+    _, audit = back_up_and_audit(site, ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)))
+    assert audit.limitations[0].startswith("k3s-s1: certificates not checked")
+    assert "authority-expiring" in {rule.id for rule, _ in audit.findings()}
 
 
-def test_tampered_archive_fails_the_audit(site: ClusterSite, tls: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tampered_archive_fails_the_audit(
+    site: ClusterSite, tls_directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = BackupRun(site.config, {"cluster": site.vault}, SystemClock(), PlainReporter())
     sources: list[Source] = [
         ManifestsSource(connect(site.api.access)),
-        ServerFilesSource(LocalNode("k3s-mgr"), (str(tls),)),
+        ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)),
     ]
     sealed = run.execute(BackupRequest(sources=sources)).descriptor
     archive = next(source.archive for source in sealed.sources if source.kind == "server-files")

@@ -63,15 +63,15 @@ def test_recovery_point_is_audited_like_its_cluster(site: ClusterSite) -> None:
     sealed = site.backup(topology=True)
     point = site.points().find(sealed.id)
     snapshot = snapshot_from_point(point, {"cluster": site.vault}, load_verifier(site.config))
-    found = run_audit(snapshot, "docfast", sealed.id)
-    ids = {rule.id for rule, _ in found.findings()}
+    audit = run_audit(snapshot, "docfast", sealed.id)
+    ids = {rule.id for rule, _ in audit.findings()}
     assert {"one-server", "node-loss-noticed-late", "postgres-isolated-primary"} <= ids
-    assert found.level.number == 1
-    unchecked = {result.rule.id for result in found.rule_results if result.skip_reason}
+    assert audit.level.number == 1
+    unchecked = {result.rule.id for result in audit.rule_results if result.skip_reason}
     assert {"etcd-near-quota", "no-firewall", "balancer-checks-slow", "no-escrow"} <= unchecked
     # The Secrets that ingresses name are in the archive as well.
-    assert "ingress-certificate-ends" not in unchecked
-    assert [row for row in found.outages if row.probe == "http docfast.example"]
+    assert "ingress-certificate-expiring" not in unchecked
+    assert [row for row in audit.outages if row.probe == "http docfast.example"]
 
 
 def test_point_without_manifests_is_refused_and_skipped_by_latest(site: ClusterSite) -> None:
@@ -88,11 +88,11 @@ def test_drill_windows_are_predicted_from_cluster_objects(site: ClusterSite) -> 
     page = Probe("page", "http", "", 0.2, 2.0, 15.0, options={"url": "https://docfast.example/"})
     fault = Injection("power-off", "k3s-w1", 1.0, 60.0)
     drill = Drill("worker-down", "", 5.0, (page,), (fault,), 5, 60.0)
-    found = predict_drill(connect(site.api.access), (), site.config, drill).windows
-    assert set(found) == {"page"}
+    windows = predict_drill(connect(site.api.access), (), site.config, drill).windows
+    assert set(windows) == {"page"}
     # Half of the requests fail for up to 57 s, and the outage may end earlier by chance.
-    assert (found["page"]["seconds"], found["page"]["error"]) == (28.5, 28.5)
-    assert [name for name, _ in found["page"]["parts"]] == ["detection"]
+    assert (windows["page"]["seconds"], windows["page"]["error"]) == (28.5, 28.5)
+    assert [name for name, _ in windows["page"]["parts"]] == ["detection"]
 
 
 def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
@@ -114,9 +114,9 @@ def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
     )
     sealed = site.backup()
     stored = snapshot_from_point(site.points().find(sealed.id), {"cluster": site.vault}, load_verifier(site.config))
-    for found in (live, stored):
-        assert found.secret_services == {"docfast/database": ("postgres/main-db-pooler",)}
-        assert uri not in str(found)
+    for audit in (live, stored):
+        assert audit.secret_services == {"docfast/database": ("postgres/main-db-pooler",)}
+        assert uri not in str(audit)
     page = Probe("page", "http", "", 0.2, 2.0, 15.0, options={"url": "https://docfast.example/"})
     fault = Injection("delete-pod", "postgres/main-db-1", 1.0, 60.0)
     drill = Drill("primary-pod-killed", "", 5.0, (page,), (fault,), 5, 60.0)
@@ -157,15 +157,15 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     monkeypatch.setenv("DRKIT_TEST_PASSPHRASE", "of the test")
     sarif, page = tmp_path / "audit.sarif", tmp_path / "audit.html"
     arguments = ["audit", "--json", "--config", str(config), "--sarif", str(sarif), "--html", str(page)]
-    done = CliRunner().invoke(app, arguments)
-    assert done.exit_code == 23, done.output
-    found = json.loads(done.stdout)
-    assert found["level"]["number"] == 1
-    assert "one-server" in {finding["id"] for finding in found["findings"]}
+    result = CliRunner().invoke(app, arguments)
+    assert result.exit_code == 23, result.output
+    document = json.loads(result.stdout)
+    assert document["level"]["number"] == 1
+    assert "one-server" in {finding["id"] for finding in document["findings"]}
     # A missing repository is a finding. Rules about server files and the provider remain unchecked.
-    assert "no-backup" in {finding["id"] for finding in found["findings"]}
-    assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in found["unchecked"]}
-    assert "prediction-off" in {rule["id"] for rule in found["unchecked"]}
+    assert "no-backup" in {finding["id"] for finding in document["findings"]}
+    assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in document["unchecked"]}
+    assert "prediction-off" in {rule["id"] for rule in document["unchecked"]}
     assert json.loads(sarif.read_text())["runs"][0]["results"]
     assert page.read_text().startswith("<!DOCTYPE html>")
     assert CliRunner().invoke(app, [*arguments, "--fail-on", "never"]).exit_code == 0
@@ -181,6 +181,6 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
         for finding in json.loads(CliRunner().invoke(app, arguments).stdout)["findings"]
         if finding["id"] == "prediction-off"
     ]
-    assert [finding["what"] for finding in off] == ["drill 20260301T030000Z-worker-down, page"]
-    nowhere = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
-    assert CliRunner().invoke(app, nowhere).exit_code == 2
+    assert [finding["subject"] for finding in off] == ["drill 20260301T030000Z-worker-down, page"]
+    unwritable_args = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
+    assert CliRunner().invoke(app, unwritable_args).exit_code == 2

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def down() -> Iterator[int]:
+def dead_port() -> Iterator[int]:
     """Yield a port that accepts connections and closes them, like a tunnel to a dead host."""
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
@@ -30,11 +30,11 @@ def down() -> Iterator[int]:
 
 @pytest.mark.parametrize("order", ["{down},{up}", "{up},{down}"])
 def test_first_reachable_host_is_used(
-    order: str, down: int, postgres: LabPostgres, database: Callable[..., str]
+    order: str, dead_port: int, postgres: LabPostgres, database: Callable[..., str]
 ) -> None:
     name = database()
     up = f"127.0.0.1:{postgres.port}"
-    endpoint = postgres.address(name).replace(up, order.format(down=f"127.0.0.1:{down}", up=up))
+    endpoint = postgres.address(name).replace(up, order.format(down=f"127.0.0.1:{dead_port}", up=up))
     with ExitStack() as stack:
         reached = tunnel_to_postgresql(stack, LocalNode("s1"), K3sSettings(endpoint=endpoint))
         with reached.connect() as connection:

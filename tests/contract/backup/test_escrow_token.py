@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from drkit.backup.escrow.collect_keys import token_from_backup
 from drkit.common.config import loader
 from drkit.common.tar import TarEntry, TarWriter
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import encode_descriptor, encode_summary
 from tests.contract.memory_vault import MemoryVault
 from tests.contract.streams import stream
 from tests.unit import builders
@@ -38,8 +38,8 @@ def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]
         writer.add(TarEntry(name), content.encode())
     writer.close()
     point = builders.point_id(created)
-    with stream(packed.getvalue()) as given:
-        stored = vault.store(f"docfast.{point}.server-files-{node}", given, file_name="server-files.tar")
+    with stream(packed.getvalue()) as archive_stream:
+        stored = vault.store(f"docfast.{point}.server-files-{node}", archive_stream, file_name="server-files.tar")
     entry = source(
         f"server-files/{node}",
         vault="cluster",
@@ -49,10 +49,10 @@ def seal(vault: MemoryVault, created: datetime, node: str, files: dict[str, str]
         sha256=stored.sha256,
     )
     sealed = builders.descriptor(created, [entry])
-    text = descriptors.encode_descriptor(sealed, SIGNER)
-    with stream(text) as given:
-        comment = descriptors.encode_summary(sealed, text, SIGNER)
-        vault.store(f"docfast.{point}.point", given, file_name="descriptor.json", comment=comment)
+    text = encode_descriptor(sealed, SIGNER)
+    with stream(text) as archive_stream:
+        comment = encode_summary(sealed, text, SIGNER)
+        vault.store(f"docfast.{point}.point", archive_stream, file_name="descriptor.json", comment=comment)
 
 
 def test_token_comes_from_the_newest_point_that_has_one() -> None:
@@ -70,5 +70,5 @@ def test_token_comes_from_the_newest_point_that_has_one() -> None:
 def test_token_falls_back_to_the_k3s_configuration() -> None:
     vault = MemoryVault("cluster")
     vault.create()
-    seal(vault, NOON, "a", {"etc/rancher/k3s/config.yaml": "token: told\n"})
-    assert token_from_backup(make_config(), {"cluster": vault}) == "told"
+    seal(vault, NOON, "a", {"etc/rancher/k3s/config.yaml": "token: configured\n"})
+    assert token_from_backup(make_config(), {"cluster": vault}) == "configured"

@@ -157,26 +157,26 @@ def test_deleted_archives_of_a_merged_point_are_detected(shares: Shares) -> None
         shares.store(name)
     shares.seal()
     cluster, verifier = archive_names.slug(shares.config.cluster.name), signing.load_verifier(shares.config)
-    known = {name: missing_archives.read_recorded_archives(vault, cluster) for name, vault in shares.vaults.items()}
+    recorded = {name: missing_archives.read_recorded_archives(vault, cluster) for name, vault in shares.vaults.items()}
     stored = {(name, archive.name) for name, vault in shares.vaults.items() for archive in vault.archives()}
-    assert {(name, archive) for name, record in known.items() for archive in record.archives} == stored
+    assert {(name, archive) for name, record in recorded.items() for archive in record.archives} == stored
     for vault in shares.vaults.values():
         vault.delete([archive.name for archive in vault.archives()])
     listings = catalog.list_vaults(cluster, shares.vaults).listings
     rules = {name: shares.config.vaults[name].keep for name in shares.vaults}
-    results = missing_archives.find_missing_archives(cluster, listings, known, rules, verifier)
-    assert {(missing.vault, missing.archive) for found in results.values() for missing in found.missing} == stored
+    results = missing_archives.find_missing_archives(cluster, listings, recorded, rules, verifier)
+    assert {(missing.vault, missing.archive) for result in results.values() for missing in result.missing} == stored
 
 
 def test_resumed_sealing_records_archives_of_the_killed_pod(shares: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in NAMES:
         shares.store(name)
 
-    def died(*_: object) -> None:
+    def crash(*_: object) -> None:
         raise SystemExit  # simulate a killed pod
 
     with monkeypatch.context() as context:
-        context.setattr("drkit.backup.merge_runs.record_sealed_point", died)
+        context.setattr("drkit.backup.merge_runs.record_sealed_point", crash)
         with pytest.raises(SystemExit):
             shares.seal()
     cluster = archive_names.slug(shares.config.cluster.name)
@@ -200,10 +200,10 @@ def test_interrupted_cleanup_does_not_change_a_sealed_point(shares: Shares, monk
         with pytest.raises(DrkitError, match="cut off"):
             shares.seal()
     [before] = shares.points().points
-    again = shares.seal()
-    assert all(entry.ok for entry in again.sources)
+    resealed = shares.seal()
+    assert all(entry.ok for entry in resealed.sources)
     assert not any("part" in archives for archives in shares.archives().values())
-    assert shares.seal() == again
+    assert shares.seal() == resealed
     assert (shares.points().points, shares.points().problems) == ((before,), ())
 
 
@@ -211,13 +211,13 @@ def test_restarted_pod_replaces_its_leftover_archives(shares: Shares, monkeypatc
     vault = shares.vaults["databases-a"]
     original_store = vault.store
 
-    def died(name: str, stream: ArchiveInput, **more: str) -> StoredArchive:
+    def crash(name: str, stream: ArchiveInput, **args: str) -> StoredArchive:
         if name.endswith(archive_names.PART):
             raise SystemExit  # simulate a killed pod, without cleanup
-        return original_store(name, stream, **more)  # type: ignore[arg-type]  # arguments are passed through
+        return original_store(name, stream, **args)  # type: ignore[arg-type]  # arguments are passed through
 
     with monkeypatch.context() as context:
-        context.setattr(vault, "store", died)
+        context.setattr(vault, "store", crash)
         with pytest.raises(SystemExit):
             shares.store("a")
     for name in NAMES:
@@ -240,9 +240,9 @@ def test_the_last_pod_waits_for_all_others() -> None:
     """Permanently failed pods count as finished; running and pending pods do not."""
     job_states = [job(), job("0"), job("0-1"), job("0-1", "2")]
     waited: list[float] = []
-    found = indexed_job.wait_for_others(lambda: job_states[len(waited)], waited.append)
+    outcome = indexed_job.wait_for_others(lambda: job_states[len(waited)], waited.append)
     assert len(waited) == 3
-    assert indexed_job.shared_point_id(found) == POINT
+    assert indexed_job.shared_point_id(outcome) == POINT
     assert indexed_job.parse_indexes("0-2,5") == {0, 1, 2, 5}
     with pytest.raises(ConfigurationError, match="do not name a Job"):
         indexed_job.get_job(None, {})  # type: ignore[arg-type]  # the API is not used

@@ -163,7 +163,7 @@ class HourLongVault(MemoryVault):
 
 class UnreachableVault(MemoryVault):
     def _repository(self) -> NoReturn:
-        raise VaultUnreachable("nobody answers")
+        raise VaultUnreachable("connection timed out")
 
 
 class DamagedVault(MemoryVault):
@@ -299,13 +299,15 @@ def _keep_one(vaults: Vaults) -> None:
 
 def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults) -> None:
     _keep_one(vaults)
-    both = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
+    sources = [Source("topology/a", vaults=("cluster",)), Source("topology/b", vaults=("offsite",))]
     first = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both)).descriptor
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=sources))
+        .descriptor
     )
     newer = (
         BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=both[1:]))
+        .execute(BackupRequest(sources=sources[1:]))
         .descriptor
     )
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
@@ -314,7 +316,7 @@ def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults)
     [old] = [point for point in vaults.points().points if point.id == first.id]
     assert (set(old.vaults), old.missing_sources) == ({"cluster"}, ("topology/b",))
     assert _verify_problems(vaults) == []
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both))
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources))
     vaults["offsite"].delete([archive.name for archive in vaults["offsite"].archives() if newer.id not in archive.name])
     assert any("topology/b in vault offsite is missing" in problem for problem in _verify_problems(vaults))
 
@@ -323,11 +325,13 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
     vaults: Vaults, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _keep_one(vaults)
-    both = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
+    sources = [Source(f"globals/{name}", vaults=(name,), kind="globals") for name in BOTH]
     first = (
-        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both)).descriptor
+        BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+        .execute(BackupRequest(sources=sources))
+        .descriptor
     )
-    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=both[1:]))
+    BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources[1:]))
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
         carry_out=True
     )
@@ -359,15 +363,18 @@ def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults
 
 
 def test_unconfigured_vault_is_reported_as_unread_not_as_damaged(vaults: Vaults) -> None:
-    both, one = Source("globals/a", kind="globals"), Source("globals/b", vaults=("offsite",), kind="globals")
+    in_both, offsite_only = (
+        Source("globals/a", kind="globals"),
+        Source("globals/b", vaults=("offsite",), kind="globals"),
+    )
     first = (
         BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[both]))
+        .execute(BackupRequest(sources=[in_both]))
         .descriptor
     )
     second = (
         BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
-        .execute(BackupRequest(sources=[both, one]))
+        .execute(BackupRequest(sources=[in_both, offsite_only]))
         .descriptor
     )
     del vaults["offsite"]

@@ -91,7 +91,7 @@ def test_identical_errors_are_reported_once(site: ClusterSite) -> None:
     site.api.fail("/kinds|/secrets", status=403, body=b'{"message": "no", "code": 403}', times=1000)
     (source,) = site.backup().sources
     assert len(source.error) < 1500
-    assert len(source.details["lacking"]) == 31
+    assert len(source.details["unreadable"]) == 31
 
 
 def test_partial_archive_is_retained_and_verified(site: ClusterSite) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def plain(postgres: LabPostgres) -> Iterator[str]:
+def unprivileged_user(postgres: LabPostgres) -> Iterator[str]:
     """Create an unprivileged user whose password equals its name."""
     with postgres.dsn("postgres").connect() as connection:
         connection.execute("create role plain_reader login password 'plain_reader'")
@@ -25,9 +25,9 @@ def plain(postgres: LabPostgres) -> Iterator[str]:
         connection.execute("drop role plain_reader")
 
 
-def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, plain: str) -> None:
+def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, unprivileged_user: str) -> None:
     """The user must find out before a restore that the roles have no passwords."""
-    owner_dsn = postgres.dsn("postgres", user=plain, password=plain)
+    owner_dsn = postgres.dsn("postgres", user=unprivileged_user, password=unprivileged_user)
     with GlobalsSource("globals/shop", (owner_dsn,), ()).open() as stream:
         (message,) = stream.details()["warnings"]
     assert "passwords" in message
@@ -35,15 +35,15 @@ def test_backup_warns_if_role_passwords_are_unreadable(postgres: LabPostgres, pl
         assert "warnings" not in stream.details()
 
 
-def test_deep_verification_loads_the_roles(site: Site, small: str, plain: str) -> None:
+def test_deep_verification_loads_the_roles(site: Site, small_database: str, unprivileged_user: str) -> None:
     """An invalid role setting is reported. A locale missing from the scratch server is not."""
     with site.connect("postgres") as server:
-        server.execute(f"alter role {plain} set work_mem = '1MB'")
+        server.execute(f"alter role {unprivileged_user} set work_mem = '1MB'")
         server.execute(
             "update pg_db_role_setting set setconfig = '{lc_time=xx_XX,work_mem=plenty}' where setrole = %s::regrole",
-            [plain],
+            [unprivileged_user],
         )
-    site.write({"shop": small})
+    site.write({"shop": small_database})
     site.run("backup")
     result = site.run("verify", "--deep", expect=13)
     assert 'the roles cannot be restored: invalid value for parameter "work_mem"' in result.out
@@ -56,7 +56,7 @@ def test_every_database_that_can_be_read_is_found(postgres: LabPostgres, databas
         connection.execute(f"alter database {template} is_template true")
         connection.execute("update pg_database set datconnlimit = -2 where datname = %s", [broken])
         connection.execute(f"alter database {closed} allow_connections false")
-        found = dict(connection.execute(LIST_DATABASES).fetchall())
+        databases = dict(connection.execute(LIST_DATABASES).fetchall())
         connection.execute(f"alter database {template} is_template false")
-    assert (found["postgres"], found[template], found[closed]) == (True, True, False)
-    assert not found.keys() & {broken, drill_database, "template0", "template1"}
+    assert (databases["postgres"], databases[template], databases[closed]) == (True, True, False)
+    assert not databases.keys() & {broken, drill_database, "template0", "template1"}

@@ -88,12 +88,12 @@ class Site:
     def status(self) -> StatusAssessment:
         """Return the status behind ``drkit status`` and ``drkit metrics``."""
         config, cluster = self.vaults.config, self.vaults.config.cluster.name
-        remembered, listings = (
+        recorded, listings = (
             read_all_recorded_archives(self.vaults, cluster),
             catalog.list_vaults(cluster, self.vaults),
         )
         return assess_status(
-            gather_facts(config, self.vaults, load_verifier(config), remembered, listings, self.clock.now())
+            gather_facts(config, self.vaults, load_verifier(config), recorded, listings, self.clock.now())
         )
 
 
@@ -105,15 +105,15 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     return Site(tmp_path)
 
 
-@pytest.mark.parametrize("elsewhere", [False, True], ids=["this-machine", "another-machine"])
+@pytest.mark.parametrize("on_another_machine", [False, True], ids=["this-machine", "another-machine"])
 def test_verifying_an_old_point_reports_no_damage(
-    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, elsewhere: bool
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, on_another_machine: bool
 ) -> None:
     """Retention keeps the last verified point, but must not expect its pruned archives to exist."""
     points = site.back_up(6, Source("topology"))
     site.prune()
     assert site.verify() == []
-    if elsewhere:
+    if on_another_machine:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
     assert site.verify(points[1]) == []
     assert site.verify() == []
@@ -208,7 +208,7 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
     offsite = site.vaults["offsite"]
     offsite.delete([archive.name for archive in offsite.archives() if points[1] in archive.name])
     [reported] = [finding for finding in site.status().findings if "missing or changed" in finding.text]
-    assert reported.weight == AT_RISK
+    assert reported.severity == AT_RISK
 
 
 def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:

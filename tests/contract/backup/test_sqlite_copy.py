@@ -80,8 +80,8 @@ def copy(datastore: ServerInspection) -> tuple[bytes, dict[str, Any]]:
 
 def differences(content: bytes, sealed: dict[str, Any], tmp_path: Path) -> list[str]:
     """Reread a copy and return its differences from the sealed details."""
-    found = fingerprint_sqlite(io.BytesIO(content), tmp_path)
-    return etcd_snapshot.compare_fingerprints(sealed, {**asdict(found), "bootstrap": list(found.bootstrap)})
+    fingerprint = fingerprint_sqlite(io.BytesIO(content), tmp_path)
+    return etcd_snapshot.compare_fingerprints(sealed, {**asdict(fingerprint), "bootstrap": list(fingerprint.bootstrap)})
 
 
 def leftovers(datastore: ServerInspection) -> list[str]:

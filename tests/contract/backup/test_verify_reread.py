@@ -87,8 +87,8 @@ class History:
         """Return what ``drkit status`` reports about unread archives."""
         cluster = self.config.cluster.name
         recorded, listings = read_all_recorded_archives(self.vaults, cluster), catalog.list_vaults(cluster, self.vaults)
-        known = gather_facts(self.config, self.vaults, load_verifier(self.config), recorded, listings, self.clock.now())
-        return [why for why in assess_status(known).reasons if "not read" in why]
+        facts = gather_facts(self.config, self.vaults, load_verifier(self.config), recorded, listings, self.clock.now())
+        return [reason for reason in assess_status(facts).reasons if "not read" in reason]
 
 
 @pytest.fixture
@@ -119,7 +119,7 @@ def test_status_reports_overdue_archives_until_a_run_catches_up(history: History
     """One run is enough after a long pause, and a machine without records sees that."""
     assert history.overdue() == []
     history.clock.time += PERIOD + timedelta(hours=1)
-    assert [why.partition(" were")[0] for why in history.overdue()] == [
+    assert [reason.partition(" were")[0] for reason in history.overdue()] == [
         f"{POINTS} of {POINTS} archives in vault {name}" for name in BOTH
     ]
     history.verify()

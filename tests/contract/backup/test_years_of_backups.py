@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     import pytest
 
 
-NIGHTS, WARM = 1000, 200
-KEPT = 7 + 4 + 1
+NIGHTS, WARM_UP_NIGHTS = 1000, 200
+RETAINED_POINTS = 7 + 4 + 1
 """Daily and weekly points, plus the newest one."""
 
 
@@ -49,7 +49,7 @@ def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
         assert BackupRun(config, vaults, clock, reporter).execute(BackupRequest(sources=sources)).descriptor.complete
         PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(carry_out=True, accepted=())
         clock.advance(days=1)
-        if night == WARM:
+        if night == WARM_UP_NIGHTS:
             warm, baseline = current_usage(), disk_usage(tmp_path)
     now, (files, size) = current_usage(), disk_usage(tmp_path)
     assert now.memory - warm.memory < 4 * 1024 * 1024
@@ -58,5 +58,5 @@ def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
     assert files <= baseline[0]
     assert size < 1.1 * baseline[1]
     points = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config)).points
-    assert len(points) <= KEPT
+    assert len(points) <= RETAINED_POINTS
     assert len(vaults["cluster"].archives()) == len(points) * (len(sources) + 1)

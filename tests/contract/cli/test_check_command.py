@@ -37,7 +37,7 @@ CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)
 CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")
 USER = pwd.getpwuid(os.geteuid()).pw_name
-AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="machines are logged in to as root")
+AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="the SSH login requires root")
 
 
 @pytest.fixture(scope="module")
@@ -96,17 +96,17 @@ def test_healthy_cluster_passes_and_is_not_modified(config: Config, api: MemoryA
     checks = config.check()
     assert checks["cluster API"]["status"] == "ok"
     assert checks["node k3s-w1"]["status"] == "ok"
-    assert "clock is in sync" in checks["node k3s-w1"]["said"]
+    assert "clock is in sync" in checks["node k3s-w1"]["message"]
     assert checks["permissions to read the cluster"]["status"] == "ok"
     assert checks["permissions to read databases"]["status"] == "skipped"
     assert checks["permissions to drill"]["status"] == "skipped"
-    assert "no repository yet" in checks["vault cluster"]["said"]
-    assert "free" in checks["storage of vault cluster"]["said"]
+    assert "no repository yet" in checks["vault cluster"]["message"]
+    assert "free" in checks["storage of vault cluster"]["message"]
     assert not (config.directory / "vault").exists()
     writes = {request.split("?")[0] for request in api.requests if not request.startswith("GET")}
     assert writes == {f"POST {cluster_checks.ACCESS_REVIEW_PATH}"}
     # Scripts rely on these keys.
-    assert {"what", "ok", "said", "hint", "exit_code"} <= set(checks["cluster API"])
+    assert {"name", "ok", "message", "hint", "exit_code"} <= set(checks["cluster API"])
 
 
 @AS_ROOT
@@ -117,9 +117,9 @@ def test_selected_volumes_must_exist_and_be_bound(config: Config, api: MemoryApi
     claim: dict[str, Any] = {"metadata": {"namespace": "docfast", "name": "uploads", "labels": {}}, "spec": {}}
     api.add(CLAIMS, claim)
     api.add(VOLUMES)
-    assert "no claim has these labels" in config.check(expect=3)["volumes"]["said"]
+    assert "no claim has these labels" in config.check(expect=3)["volumes"]["message"]
     claim["metadata"]["labels"]["backup"] = "files"
-    assert "docfast/uploads has no volume yet" in config.check(expect=3)["volumes"]["said"]
+    assert "docfast/uploads has no volume yet" in config.check(expect=3)["volumes"]["message"]
     claim["spec"]["volumeName"] = "pv-1"
     required = [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-w1"]}]
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": required}]}}
@@ -129,7 +129,7 @@ def test_selected_volumes_must_exist_and_be_bound(config: Config, api: MemoryApi
         "claimRef": {"namespace": "docfast", "name": "uploads"},
     }
     api.add(VOLUMES, {"metadata": {"name": "pv-1"}, "spec": spec})
-    assert config.check()["volumes"]["said"] == "docfast/uploads on k3s-w1"
+    assert config.check()["volumes"]["message"] == "docfast/uploads on k3s-w1"
 
 
 @AS_ROOT
@@ -137,10 +137,10 @@ def test_missing_permissions_are_reported_with_the_rbac_file(config: Config, api
     config.cluster(api, host)
     config.document["drills"] = {"allow": ["node-drain"], "watchdog": "local"}
     api.granted = cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE)
-    found = config.check(expect=3)["permissions to drill"]
-    assert found["status"] == "failed"
-    assert "create pods/eviction" in found["said"]
-    assert "rbac-drills.yaml" in found["hint"]
+    result = config.check(expect=3)["permissions to drill"]
+    assert result["status"] == "failed"
+    assert "create pods/eviction" in result["message"]
+    assert "rbac-drills.yaml" in result["hint"]
 
 
 def test_each_ssh_failure_has_its_own_hint(config: Config, api: MemoryApi, host: BorgServer, tmp_path: Path) -> None:
@@ -148,19 +148,19 @@ def test_each_ssh_failure_has_its_own_hint(config: Config, api: MemoryApi, host:
     other.touch()
     config.cluster(api, host, known_hosts=str(other))
     unknown = config.check(expect=3)["node k3s-w1"]
-    assert "its host key is unknown" in unknown["said"]
+    assert "its host key is unknown" in unknown["message"]
     assert "compare the fingerprint" in unknown["hint"]
     name, kind, _ = host.known_hosts.read_text().split()
     other.write_text(f"{name} {kind} AAAAC3NzaC1lZDI1NTE5AAAAI{'A' * 43}\n")
     changed = config.check(expect=3)["node k3s-w1"]
-    assert "its host key has changed" in changed["said"]
+    assert "its host key has changed" in changed["message"]
     assert "can be an attack" in changed["hint"]
     key = tmp_path / "another_key"
     key.write_text((host.directory / "host_key").read_text())
     key.chmod(0o600)
     config.cluster(api, host, key=str(key))
     refused = config.check(expect=3)["node k3s-w1"]
-    assert "rejected the SSH key" in refused["said"]
+    assert "rejected the SSH key" in refused["message"]
     assert "authorized_keys" in refused["hint"]
 
 
@@ -186,11 +186,11 @@ def test_read_only_token_suffices_for_backup_but_not_for_restore(
     with hetzner_stub.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         checks = config.check(expect=16)
-    assert checks["token cluster.token"]["said"] == "valid: a project with 1 servers; read-only"
+    assert checks["token cluster.token"]["message"] == "valid: a project with 1 servers; read-only"
     assert checks["token clusters.writer.token"]["status"] == "ok"
     assert checks["token clusters.reader.token"]["status"] == "failed"
     assert "Read & Write" in checks["token clusters.reader.token"]["hint"]
-    assert "unauthorized" in checks["token clusters.wrong.token"]["said"]
+    assert "unauthorized" in checks["token clusters.wrong.token"]["message"]
     assert provider.project == {"servers": [{"name": "k3s-1"}]}
 
 
@@ -199,19 +199,22 @@ def test_lab_token_is_not_sent_to_hetzner(config: Config) -> None:
     config.document["drills"] = {"provider": "lab"}
     config.document["clusters"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}
     checks = config.check(expect=4)
-    assert [name for name, seen in checks.items() if not seen["ok"]] == ["target new"], "it has no key to log in with"
+    assert [name for name, seen in checks.items() if not seen["ok"]] == ["target new"], "the target has no SSH key"
     assert checks["token clusters.new.token"]["status"] == "skipped"
-    assert "stand-in" in checks["token clusters.new.token"]["said"]
+    assert "stand-in" in checks["token clusters.new.token"]["message"]
 
 
 def test_vault_host_check_reports_borg_version_and_key_restriction(
-    config: Config, box: BorgServer, host: BorgServer
+    config: Config, borg_server: BorgServer, host: BorgServer
 ) -> None:
     settings = config.document["vaults"]["cluster"]
-    settings |= {"url": box.url("db"), "ssh": {"key": str(box.key), "known_hosts": str(box.known_hosts)}}
+    settings |= {
+        "url": borg_server.url("db"),
+        "ssh": {"key": str(borg_server.key), "known_hosts": str(borg_server.known_hosts)},
+    }
     restricted = config.check()["storage of vault cluster"]
-    assert restricted["said"].startswith("Borg 1.")
-    assert "the key can run only Borg" in restricted["said"]
+    assert restricted["message"].startswith("Borg 1.")
+    assert "the key can run only Borg" in restricted["message"]
     settings |= {"url": host.url("db"), "ssh": {"key": str(host.key), "known_hosts": str(host.known_hosts)}}
     settings["remote_path"] = "/usr/bin/env"
     other = config.check(expect=10)
@@ -223,10 +226,10 @@ def test_allowed_drills_are_validated(config: Config) -> None:
     assert config.check()["drills"]["status"] == "skipped"
     config.document["drills"] = {"allow": ["no-such-thing"], "watchdog": "local"}
     checks = config.check(expect=4)
-    assert "no-such-thing" in checks["allowed drills"]["said"]
+    assert "no-such-thing" in checks["allowed drills"]["message"]
     assert checks["drill watchdog"]["status"] == "ok"
     config.document["drills"] = {"allow": ["worker-down", "memory-pressure"], "watchdog": "local"}
-    message = config.check(expect=4)["allowed drills"]["said"]
+    message = config.check(expect=4)["allowed drills"]["message"]
     assert message == "drills.allow: memory-pressure can only run in a lab"
 
 
@@ -244,22 +247,22 @@ def test_watchdog_that_cannot_reach_the_provider_fails(config: Config, monkeypat
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         assert config.check()["drill watchdog"]["status"] == "ok"
         address = provider.endpoint
-    found = config.check(expect=16)["drill watchdog"]
-    assert (found["status"], f"cannot reach {address}" in found["said"]) == ("failed", True)
+    result = config.check(expect=16)["drill watchdog"]
+    assert (result["status"], f"cannot reach {address}" in result["message"]) == ("failed", True)
 
 
 def test_hanging_checks_time_out_without_blocking_others() -> None:
-    never = threading.Event()
+    never_set = threading.Event()
 
     def hang() -> str:
-        never.wait()
+        never_set.wait()
         return "too late"
 
     code = VaultUnreachable.exit_code
     hanging = [CheckSpec(f"hangs {number}", hang, 0.2, timeout_exit_code=code) for number in range(30)]
     pending = CheckRunner().start([*hanging, CheckSpec("answers", lambda: CheckNote("well"))])
     results = [check.wait() for check in pending]
-    never.set()
+    never_set.set()
     assert [result.status for result in results] == ["failed"] * 30 + ["ok"]
     assert {result.exit_code for result in results[:30]} == {code}
-    assert "no answer within" in results[0].said
+    assert "no answer within" in results[0].message

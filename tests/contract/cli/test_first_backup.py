@@ -58,10 +58,10 @@ def converse(site: Site, answers: list[tuple[str, str]]) -> str:
 
 
 def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
-    site: Site, small: str, absent: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+    site: Site, small_database: str, absent_database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address = site.postgres.address(small)
-    answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), (f"[{small}]", "")]
+    address = site.postgres.address(small_database)
+    answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), (f"[{small_database}]", "")]
     screen = converse(site, [*answers, ("Store", "me@host:dir"), ("Store", ""), ("first backup", "")])
     assert "everything is intact" in screen
     assert address not in screen + site.config.read_text()
@@ -73,7 +73,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running"):
         assert risk in status
     site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
-    monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent()))
+    monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
     plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
     with site.connect(target) as connection:
@@ -84,11 +84,11 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
 
 
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
-    site: Site, small: str, monkeypatch: pytest.MonkeyPatch
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_URL", site.postgres.address("misspelled"))
     assert "cannot connect" in drkit("init", "--database", "shop", expect=4).stderr
-    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small))
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
     drkit("init", "--database", "shop")
     unused = 'vaults:\n  cluster: {url: unused, passphrase: {file: shop.dsn}, schedule: "0 3 * * *"}'
     site.config.write_text(site.config.read_text().replace("vaults:", unused, 1))

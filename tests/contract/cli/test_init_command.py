@@ -78,11 +78,11 @@ def init(directory: Path, *arguments: str) -> tuple[int, str]:
 
 def ssh_options(host: BorgServer) -> list[str]:
     user = pwd.getpwuid(os.geteuid()).pw_name
-    known = ["--ssh-key", str(host.key), "--ssh-known-hosts", str(host.known_hosts)]
-    return ["--ssh-user", user, "--ssh-port", str(host.port), *known]
+    ssh_args = ["--ssh-key", str(host.key), "--ssh-known-hosts", str(host.known_hosts)]
+    return ["--ssh-user", user, "--ssh-port", str(host.port), *ssh_args]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="machines are logged in to as root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="the SSH login requires root")
 def test_cluster_is_discovered_and_written_without_secrets(
     cluster: MemoryApi, host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,8 +99,8 @@ def test_cluster_is_discovered_and_written_without_secrets(
         )
     assert status == 0, output
     document = json.loads(output)
-    assert [machine["trouble"] for machine in document["found"]["machines"]] == ["", ""]
-    assert [item["what"] for item in document["found"]["missing"]] == []
+    assert [machine["ssh_error"] for machine in document["found"]["machines"]] == ["", ""]
+    assert [item["subject"] for item in document["found"]["missing"]] == []
     text = (tmp_path / "drkit.yaml").read_text()
     passphrase = (tmp_path / "cluster.passphrase").read_text().strip()
     for secret in (hetzner_stub.TOKEN, "of-the-test", passphrase):
@@ -115,7 +115,7 @@ def test_cluster_is_discovered_and_written_without_secrets(
     assert {request.split()[0] for request in cluster.requests} == {"GET"}
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="machines are logged in to as root")
+@pytest.mark.skipif(os.geteuid() != 0, reason="the SSH login requires root")
 def test_generated_configuration_passes_drkit_check(
     cluster: MemoryApi, host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,10 +21,14 @@ ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
-def test_earlier_vault_is_restored_and_takes_new_backups(site: Site, absent: Callable[..., str], archive: Path) -> None:
+def test_earlier_vault_is_restored_and_takes_new_backups(
+    site: Site, absent_database: Callable[..., str], archive: Path
+) -> None:
     subprocess.run(["tar", "-xzf", archive, "-C", site.path], check=True)
-    public_key, target = site.path / "signing.key.pub", absent()
-    site.write({"shop": target}, targets={"shop": target}, more=f"trusted_keys: ['{public_key.read_text().strip()}']")
+    public_key, target = site.path / "signing.key.pub", absent_database()
+    site.write(
+        {"shop": target}, targets={"shop": target}, extra_yaml=f"trusted_keys: ['{public_key.read_text().strip()}']"
+    )
     public_key.unlink()
 
     site.run("restore", "--to", "spare")

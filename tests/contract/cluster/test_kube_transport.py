@@ -89,10 +89,10 @@ def test_connection_is_direct_and_reused(kubeconfig: Path, monkeypatch: pytest.M
 
 def test_untrusted_server_is_refused(kubeconfig: Path) -> None:
     access = load_kubeconfig(kubeconfig)
-    for wrong in (replace(access, server_name="other"), replace(access, authority=b"")):
-        with pytest.raises(KubeUnreachable, match="certificate verify failed") as caught:
-            connect(wrong).get("/version")
-        assert "certificate-authority" in caught.value.hint
+    for invalid_access in (replace(access, server_name="other"), replace(access, authority=b"")):
+        with pytest.raises(KubeUnreachable, match="certificate verify failed") as excinfo:
+            connect(invalid_access).get("/version")
+        assert "certificate-authority" in excinfo.value.hint
 
 
 def test_request_never_goes_to_another_path(kubeconfig: Path) -> None:

@@ -16,7 +16,7 @@ from drkit.cluster.nodes.connect import LocalNode, connect_node, is_local_addres
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
-from drkit.lab.storage_box_server import _generate_key, run_borg_server
+from drkit.lab.storage_box_server import generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.lab.processes import command_line, descendants
 
@@ -43,7 +43,7 @@ def host_ssh_settings(host: BorgServer, **changed: object) -> SshConfig:
 
 
 @pytest.fixture(scope="module")
-def direct(host: BorgServer) -> Iterator[SshNode]:
+def direct_node(host: BorgServer) -> Iterator[SshNode]:
     """Open one connection for all tests."""
     node = SshNode("server-1", "127.0.0.1", host_ssh_settings(host))
     yield node
@@ -51,7 +51,7 @@ def direct(host: BorgServer) -> Iterator[SshNode]:
 
 
 @pytest.fixture(scope="module")
-def far(host: BorgServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshNode]:
+def node_behind_jump_hosts(host: BorgServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshNode]:
     """Connect through two jump hosts, with a key path that contains ssh's special characters."""
     key = tmp_path_factory.mktemp("k%h") / 'a "key" %p'
     shutil.copy(host.key, key)
@@ -69,7 +69,7 @@ class TestLocal(NodeSuite):
         return LocalNode("server-1")
 
     @pytest.fixture
-    def killed_while(self) -> str:
+    def node_script(self) -> str:
         """Return Python source that creates the node in another process."""
         return "import time; from drkit.cluster.nodes.connect import LocalNode; node = LocalNode('server-1')"
 
@@ -78,11 +78,11 @@ class TestSsh(NodeSuite):
     """A host over SSH."""
 
     @pytest.fixture
-    def node(self, direct: SshNode) -> SshNode:
-        return direct
+    def node(self, direct_node: SshNode) -> SshNode:
+        return direct_node
 
     @pytest.fixture
-    def killed_while(self, host: BorgServer) -> str:
+    def node_script(self, host: BorgServer) -> str:
         """Return Python source that creates the node in another process."""
         return ssh_node_script("127.0.0.1", USER, str(host.key), str(host.known_hosts), host.port)
 
@@ -91,26 +91,26 @@ class TestThroughAJumpHost(NodeSuite):
     """A host behind two jump hosts. One sshd plays all three roles."""
 
     @pytest.fixture
-    def node(self, far: SshNode) -> SshNode:
-        return far
+    def node(self, node_behind_jump_hosts: SshNode) -> SshNode:
+        return node_behind_jump_hosts
 
     @pytest.fixture
-    def killed_while(self, host: BorgServer) -> str:
+    def node_script(self, host: BorgServer) -> str:
         """Return Python source that creates the node in another process."""
         return ssh_node_script("127.0.0.1", USER, str(host.key), str(host.known_hosts), host.port)
 
 
 def failure(node: SshNode) -> NodeUnreachable:
     """Return the error that running a command on the node raises."""
-    with pytest.raises(NodeUnreachable) as caught:
+    with pytest.raises(NodeUnreachable) as excinfo:
         node.run(["true"], deadline=30)
-    assert caught.value.hint
+    assert excinfo.value.hint
     node.close()
-    return caught.value
+    return excinfo.value
 
 
 def test_refused_key_is_reported(host: BorgServer, tmp_path: Path) -> None:
-    _generate_key(tmp_path / "other")
+    generate_ssh_key(tmp_path / "other")
     error = failure(SshNode("w1", "127.0.0.1", host_ssh_settings(host, key=tmp_path / "other")))
     assert "node w1" in error.message
     assert "rejected the SSH key" in error.message
@@ -144,9 +144,9 @@ def test_unresponsive_host_times_out(host: BorgServer, monkeypatch: pytest.Monke
     monkeypatch.setattr(ssh, "CONNECT_SECONDS", 1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node = SshNode("w1", "127.0.0.1", host_ssh_settings(host, port=listener.getsockname()[1]))
-        began = time.monotonic()
+        started = time.monotonic()
         assert "is unreachable" in failure(node).message
-        assert time.monotonic() - began < 10
+        assert time.monotonic() - started < 10
 
 
 def test_host_without_a_shell_is_reported(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -189,9 +189,9 @@ def test_file_content_is_not_in_process_arguments(host: BorgServer) -> None:
         with node.open(["sh", "-c", f"echo on; cat <{directory}/held"]) as output:
             os.read(output.fileno(), 10)
             node.write(f"{directory}/secret", b"correct horse", mode=0o600)
-            everything = [command_line(pid) for pid in descendants(os.getpid())]
-            assert any("ssh" in line[0] for line in everything)
-            assert not any("correct horse" in word for line in everything for word in line)
+            command_lines = [command_line(pid) for pid in descendants(os.getpid())]
+            assert any("ssh" in line[0] for line in command_lines)
+            assert not any("correct horse" in argument for line in command_lines for argument in line)
     node.close()
 
 

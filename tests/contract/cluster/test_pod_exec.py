@@ -44,15 +44,15 @@ MEGABYTE = 1024 * 1024
 
 
 @contextmanager
-def serving(behave: Callable[[ServerConnection, bytes], None], **more: Any) -> Iterator[ApiEndpoint]:
+def serving(respond: Callable[[ServerConnection, bytes], None], **options: Any) -> Iterator[ApiEndpoint]:
     """Run an API server that handles each exec by calling ``behave`` with the end marker."""
 
     def handle(connection: ServerConnection) -> None:
         assert connection.request is not None
         command = parse_qs(urlsplit(connection.request.path).query)["command"]
-        behave(connection, command[4].encode() if command[0] == "sh" else b"")
+        respond(connection, command[4].encode() if command[0] == "sh" else b"")
 
-    server: Server = serve(handle, "127.0.0.1", 0, **{"subprotocols": PROTOCOLS, "compression": None, **more})
+    server: Server = serve(handle, "127.0.0.1", 0, **{"subprotocols": PROTOCOLS, "compression": None, **options})
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
     try:
@@ -69,9 +69,12 @@ def read(running: PodProcess) -> bytes:
     return b"".join(blocks)
 
 
-def outcome(behave: Callable[[ServerConnection, bytes], None], **more: Any) -> str:
+def outcome(respond: Callable[[ServerConnection, bytes], None], **options: Any) -> str:
     """Return the error message of ``finish``, or an empty string on success."""
-    with serving(behave, **more) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+    with (
+        serving(respond, **options) as endpoint,
+        execute(endpoint, "space", "pod", "container", ["program"]) as running,
+    ):
         read(running)
         try:
             running.finish()
@@ -88,13 +91,13 @@ def wait_for_disconnect(connection: ServerConnection) -> None:
 def test_output_is_complete_after_end_marker_and_status() -> None:
     sent = bytes(range(256)) * 1000
 
-    def behave(connection: ServerConnection, marker: bytes) -> None:
+    def respond(connection: ServerConnection, marker: bytes) -> None:
         payload = sent + marker
         for begin in range(0, len(payload), 777):
             connection.send(b"\x01" + payload[begin : begin + 777])
         connection.send(SUCCESS)
 
-    with serving(behave) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+    with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
         assert read(running) == sent
         running.finish()
 
@@ -116,20 +119,20 @@ def test_output_is_complete_after_end_marker_and_status() -> None:
 )
 def test_incomplete_or_malformed_output_fails_the_source(messages: list[str | bytes], expected: str) -> None:
 
-    def behave(connection: ServerConnection, marker: bytes) -> None:
+    def respond(connection: ServerConnection, marker: bytes) -> None:
         for message in messages:
             connection.send(b"\x01" + marker if message == "MARKER" else message)
 
-    assert expected in outcome(behave)
+    assert expected in outcome(respond)
 
 
 def test_truncated_output_of_a_successful_program_is_retryable() -> None:
 
-    def behave(connection: ServerConnection, _: bytes) -> None:
+    def respond(connection: ServerConnection, _: bytes) -> None:
         connection.send(b"\x01output")
         connection.send(SUCCESS)
 
-    with serving(behave) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+    with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
         read(running)
         with pytest.raises(StartAgain, match="truncated"):
             running.finish()
@@ -137,33 +140,33 @@ def test_truncated_output_of_a_successful_program_is_retryable() -> None:
 
 def test_dropped_connection_fails_the_source() -> None:
 
-    def behave(connection: ServerConnection, _: bytes) -> None:
+    def respond(connection: ServerConnection, _: bytes) -> None:
         connection.send(b"\x01half")
         connection.socket.close()
 
-    assert "the connection was lost" in outcome(behave)
+    assert "the connection was lost" in outcome(respond)
 
 
 def test_error_includes_stderr() -> None:
 
-    def behave(connection: ServerConnection, _: bytes) -> None:
+    def respond(connection: ServerConnection, _: bytes) -> None:
         connection.send(b"\x02it is full\n")
         connection.send(b"\x03" + json.dumps(FAILURE).encode())
 
-    assert outcome(behave).endswith("it is full")
+    assert outcome(respond).endswith("it is full")
 
 
 def test_slow_reader_applies_backpressure() -> None:
     passed = [0]
 
-    def behave(connection: ServerConnection, marker: bytes) -> None:
+    def respond(connection: ServerConnection, marker: bytes) -> None:
         for _ in range(100):
             connection.send(b"\x01" + bytes(MEGABYTE // 2))
             passed[0] += 1
         connection.send(b"\x01" + marker)
         connection.send(SUCCESS)
 
-    with serving(behave) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+    with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
         before = -1
         while before != passed[0]:  # wait until the server blocks
             before = passed[0]
@@ -176,13 +179,13 @@ def test_slow_reader_applies_backpressure() -> None:
 def test_stdin_is_sent_and_closed() -> None:
     """Protocol version 5 can signal the end of input."""
 
-    def behave(connection: ServerConnection, _: bytes) -> None:
+    def respond(connection: ServerConnection, _: bytes) -> None:
         while (message := connection.recv()) != b"\xff\x00":
             assert isinstance(message, bytes)
             connection.send(b"\x01" + message[1:])
         connection.send(SUCCESS)
 
-    with serving(behave) as endpoint, execute(endpoint, "s", "p", "c", ["program"], stdin=True) as running:
+    with serving(respond) as endpoint, execute(endpoint, "s", "p", "c", ["program"], stdin=True) as running:
         running.write(b"x" * 100_000)
         running.close_stdin()
         assert read(running) == b"x" * 100_000
@@ -221,14 +224,14 @@ def test_busy_api_is_retried_a_limited_number_of_times() -> None:
     def refuse(_: ServerConnection, __: Request) -> Response | None:
         return Response(statuses.pop(0), "", Headers(), b"") if statuses else None
 
-    def behave(connection: ServerConnection, marker: bytes) -> None:
+    def respond(connection: ServerConnection, marker: bytes) -> None:
         connection.send(b"\x01" + marker)
         connection.send(SUCCESS)
 
-    assert outcome(behave, process_request=refuse) == ""
+    assert outcome(respond, process_request=refuse) == ""
     statuses = [503] * 3
     with pytest.raises(KubeRefused):
-        outcome(behave, process_request=refuse)
+        outcome(respond, process_request=refuse)
     assert not statuses
 
 
@@ -242,22 +245,22 @@ def test_closed_port_is_reported_as_unreachable() -> None:
 @pytest.mark.parametrize("linger", [b"\0" * 8, b"\1" + b"\0" * 7], ids=["closed", "reset"])
 def test_disconnect_during_the_handshake_is_retried(linger: bytes) -> None:
     attempts = 0
-    with socket.create_server(("127.0.0.1", 0)) as listening:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def hang_up() -> None:
             nonlocal attempts
             with suppress(OSError):  # the listening socket was closed: the test is over
                 while True:
-                    connection, _ = listening.accept()
+                    connection, _ = listener.accept()
                     attempts += 1
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                     connection.close()
 
         threading.Thread(target=hang_up, daemon=True).start()
-        endpoint = ApiEndpoint("127.0.0.1", listening.getsockname()[1], "", None, "127.0.0.1", {})
+        endpoint = ApiEndpoint("127.0.0.1", listener.getsockname()[1], "", None, "127.0.0.1", {})
         with pytest.raises(KubeUnreachable), execute(endpoint, "s", "p", "c", ["program"]):
-            pytest.fail("nobody started it")
-        listening.shutdown(socket.SHUT_RDWR)
+            pytest.fail("the command must not start")
+        listener.shutdown(socket.SHUT_RDWR)
     assert attempts > 1
 
 
@@ -301,7 +304,7 @@ RUNTIME = "error executing command in container: failed to exec in container: fa
 
 
 @pytest.mark.parametrize(
-    ("said", "passes"),
+    ("message", "transient"),
     [
         (f"{KUBELET}dial tcp 10.0.0.3:10250: connect: no route to host", True),
         (f"{KUBELET}dial tcp 10.0.0.3:10250: connect: connection refused", True),
@@ -312,16 +315,16 @@ RUNTIME = "error executing command in container: failed to exec in container: fa
         (f'{RUNTIME}: OCI runtime exec failed: exec: "sh": executable file not found in $PATH: unknown', False),
     ],
 )
-def test_errors_of_a_booting_node_are_transient(said: str, passes: bool) -> None:
-    failure = {"status": "Failure", "reason": "InternalError", "message": f"Internal error occurred: {said}"}
-    found = parse_exec_status(json.dumps(failure).encode())
-    assert found.transient is passes
-    assert "command=" not in found.error
-    assert not parse_exec_status(json.dumps({**FAILURE, "message": said}).encode()).transient
+def test_errors_of_a_booting_node_are_transient(message: str, transient: bool) -> None:
+    failure = {"status": "Failure", "reason": "InternalError", "message": f"Internal error occurred: {message}"}
+    status = parse_exec_status(json.dumps(failure).encode())
+    assert status.transient is transient
+    assert "command=" not in status.error
+    assert not parse_exec_status(json.dumps({**FAILURE, "message": message}).encode()).transient
 
 
 @pytest.mark.parametrize(
-    ("messages", "passes"),
+    ("messages", "transient"),
     [
         ([b"\x01output"], True),
         (["CUT"], True),
@@ -332,21 +335,21 @@ def test_errors_of_a_booting_node_are_transient(said: str, passes: bool) -> None
     ],
 )
 def test_lost_output_is_transient_but_program_and_protocol_errors_are_not(
-    messages: list[str | bytes], passes: bool
+    messages: list[str | bytes], transient: bool
 ) -> None:
 
-    def behave(connection: ServerConnection, marker: bytes) -> None:
+    def respond(connection: ServerConnection, marker: bytes) -> None:
         for message in messages:
             if message == "CUT":
                 connection.socket.close()
             else:
                 connection.send(b"\x01" + marker if message == "MARKER" else message)
 
-    with serving(behave) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
+    with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
         read(running)
         with pytest.raises(SourceFailed) as failed:
             running.finish()
-    assert failed.value.transient is passes
+    assert failed.value.transient is transient
 
 
 Lab = dict[str, Any]
@@ -362,9 +365,9 @@ def kube(workload: Lab) -> KubeClient:
 @pytest.fixture(scope="module")
 def pod(workload: Lab) -> str:
     """Return the name of a pod that has a shell."""
-    found = get_object(workload, "clusters.postgresql.cnpg.io", "main-db", NAMESPACE)
-    assert found is not None
-    return str(found["status"]["currentPrimary"])
+    cluster = get_object(workload, "clusters.postgresql.cnpg.io", "main-db", NAMESPACE)
+    assert cluster is not None
+    return str(cluster["status"]["currentPrimary"])
 
 
 def run_in_pod(kube: KubeClient, pod: str, *argv: str) -> bytes:
@@ -411,10 +414,10 @@ def test_program_in_a_pod_sees_the_end_of_stdin(kube: KubeClient, pod: str) -> N
             running.write(sent)
             running.close_stdin()
 
-        feeding = threading.Thread(target=feed)
-        feeding.start()
+        feeder = threading.Thread(target=feed)
+        feeder.start()
         assert read(running) == sent
-        feeding.join()
+        feeder.join()
         running.finish()
 
 
@@ -429,11 +432,11 @@ def test_closed_connection_keeps_its_file_descriptor_until_released() -> None:
     """Otherwise a remaining reader or writer could access the next file that is opened."""
     ours, theirs = socket.socketpair()
     number = ours.fileno()
-    held = DeferredCloseSocket(ours)
+    deferred = DeferredCloseSocket(ours)
     with theirs:
-        held.close()
+        deferred.close()
         assert ours.recv(1) == b""
         with tempfile.TemporaryFile() as opened:
             assert opened.fileno() != number
-        held.release()
+        deferred.release()
         assert ours.fileno() == -1

@@ -70,7 +70,7 @@ def logins(host: BorgServer) -> int:
 
 
 @contextmanager
-def frozen_sessions(host: BorgServer, then: signal.Signals) -> Iterator[None]:
+def frozen_sessions(host: BorgServer, final_signal: signal.Signals) -> Iterator[None]:
     """Silence the existing connections without closing them, as a power loss does."""
     assert host._sshd is not None
     sessions = set(descendants(host._sshd.pid)) - {host._sshd.pid}
@@ -84,7 +84,7 @@ def frozen_sessions(host: BorgServer, then: signal.Signals) -> Iterator[None]:
     try:
         yield
     finally:
-        send(then)
+        send(final_signal)
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_power_loss_ends_commands_and_tunnels(host: BorgServer, monkeypatch: pyt
     with closing(new_node(host, jump=f"127.0.0.1:{host.port}" if jump else None)) as node:
         with node.forward("127.0.0.1", host.port) as tunnel, node.open(["sh", "-c", "echo on; sleep 600"]) as output:
             assert os.read(output.fileno(), 10) == b"on\n"
-            with frozen_sessions(host, then=signal.SIGKILL):
+            with frozen_sessions(host, final_signal=signal.SIGKILL):
                 assert drain(output) == b""
                 with pytest.raises(NodeUnreachable, match="connection broke"):
                     output.finish()
@@ -188,7 +188,7 @@ def test_quiet_command_outlasts_the_keepalives(node: SshNode, monkeypatch: pytes
 def test_command_after_an_unnoticed_reboot_reconnects(host: BorgServer, node: SshNode) -> None:
     shell(node, "true")
     with ExitStack() as stack:
-        with frozen_sessions(host, then=signal.SIGKILL):
+        with frozen_sessions(host, final_signal=signal.SIGKILL):
             output = stack.enter_context(node.open(["echo", "back"]))
         assert drain(output) == b"back\n"
         output.finish()
@@ -200,7 +200,10 @@ def test_timed_out_command_does_not_start_later(
     monkeypatch.setattr("drkit.cluster.nodes.remote_process._TERMINATE_SECONDS", 0.1)
     configure(host, "LogLevel VERBOSE")
     shell(node, "true")
-    with frozen_sessions(host, then=signal.SIGCONT), pytest.raises(process.DeadlineExceeded, match=r"within 0\.3 s"):
+    with (
+        frozen_sessions(host, final_signal=signal.SIGCONT),
+        pytest.raises(process.DeadlineExceeded, match=r"within 0\.3 s"),
+    ):
         node.run(["touch", str(tmp_path / "late")], deadline=0.3)
     for _ in range(2):
         shell(node, "true")
@@ -251,7 +254,7 @@ def test_tunnel_connection_that_opens_too_late_is_closed(host: BorgServer, node:
     connection = node._connect()
     connection._timeout = 0.1
     with socket.create_server(("127.0.0.1", 0)) as target:
-        with frozen_sessions(host, then=signal.SIGCONT), suppress(ConnectionError):
+        with frozen_sessions(host, final_signal=signal.SIGCONT), suppress(ConnectionError):
             connection.open_tcp(target.getsockname())
         with target.accept()[0] as accepted:
             accepted.settimeout(60)

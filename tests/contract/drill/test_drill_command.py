@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
-KEPT, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130
+WITHIN_BUDGET, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130
 # A busy machine sends probe requests late, which would make the drill invalid. Lateness has its own tests.
 _TOLERANT_DRKIT = "from drkit.drill.judge import validity; validity.LATE_SECONDS = 60; import drkit.__main__"
 SCENARIO = """
@@ -108,12 +108,12 @@ class DrillCluster:
 
 
 @contextmanager
-def page(world: DrillCluster) -> Iterator[str]:
+def page(cluster: DrillCluster) -> Iterator[str]:
     """Yield the URL of a page that is available while the pod exists."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self.send_response(200 if world.kube.objects[PODS.path] else 503)
+            self.send_response(200 if cluster.kube.objects[PODS.path] else 503)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -130,7 +130,7 @@ def page(world: DrillCluster) -> Iterator[str]:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[DrillCluster]:
+def cluster(tmp_path: Path) -> Iterator[DrillCluster]:
     with memory_api() as kube:
         kube.resources = [*kube.resources, resource("nodes", "Node", namespaced=False), resource("pods", "Pod"), LEASES]
         kube.put(NAMESPACES, {"metadata": {"name": "kube-system"}})
@@ -150,26 +150,26 @@ def world(tmp_path: Path) -> Iterator[DrillCluster]:
 
 
 def parse_verdict(result: CommandResult) -> dict[str, Any]:
-    assert result.status in {KEPT, EXCEEDED, INVALID}, result.err
+    assert result.status in {WITHIN_BUDGET, EXCEEDED, INVALID}, result.err
     (verdict,) = result.json()["verdicts"]
     assert verdict["exit_code"] == result.status
-    found: dict[str, Any] = verdict
-    return found
+    document: dict[str, Any] = verdict
+    return document
 
 
-@pytest.mark.parametrize(("out", "window", "status"), [(1.0, "30s", KEPT), (2.0, "1s", EXCEEDED)])
+@pytest.mark.parametrize(("out", "window", "status"), [(1.0, "30s", WITHIN_BUDGET), (2.0, "1s", EXCEEDED)])
 def test_drill_measures_the_outage_and_releases_the_lease(
-    world: DrillCluster, out: float, window: str, status: int
+    cluster: DrillCluster, out: float, window: str, status: int
 ) -> None:
-    world.replace_after = out
-    result = finish(world.start(window=window))
+    cluster.replace_after = out
+    result = finish(cluster.start(window=window))
     verdict = parse_verdict(result)
     assert result.status == status, verdict["reasons"]
     (series,) = (item for item in verdict["series"] if item["probe"] == "page")
-    entries = map(json.loads, world.recorded().splitlines())
+    entries = map(json.loads, cluster.recorded().splitlines())
     delay = max(entry["at"] - entry["due"] for entry in entries if "due" in entry)
     assert out - 0.1 - delay < series["longest"] < out + 1.0 + delay
-    assert not world.holder()
+    assert not cluster.holder()
 
 
 @pytest.mark.parametrize(
@@ -181,24 +181,24 @@ def test_drill_measures_the_outage_and_releases_the_lease(
     ],
     ids=["steady state", "fault", "settling"],
 )
-def test_a_drill_can_be_interrupted_at_any_time(world: DrillCluster, moment: str, times: dict[str, str]) -> None:
+def test_a_drill_can_be_interrupted_at_any_time(cluster: DrillCluster, moment: str, times: dict[str, str]) -> None:
     """Ctrl-C exits with 130, is recorded, and releases the Lease."""
-    world.replace_after = None
-    child = world.start(**times)
-    until(lambda: moment in world.recorded() or child.poll() is not None, 60.0, every=0.05)
-    assert world.holder()
+    cluster.replace_after = None
+    child = cluster.start(**times)
+    until(lambda: moment in cluster.recorded() or child.poll() is not None, 60.0, every=0.05)
+    assert cluster.holder()
     child.send_signal(signal.SIGINT)
     result = finish(child)
     assert result.status == INTERRUPTED, result.err
     assert result.json()["error"]["code"] == INTERRUPTED
-    assert '"outcome":"interrupted"' in world.recorded()
-    assert not world.holder()
+    assert '"outcome":"interrupted"' in cluster.recorded()
+    assert not cluster.holder()
 
 
-def test_concurrent_drill_is_refused_and_the_first_continues(world: DrillCluster) -> None:
-    first = world.start(steady="10m")
-    until(lambda: '"probe":"page"' in world.recorded() or first.poll() is not None, 60.0, every=0.05)
-    second = finish(world.start())
+def test_concurrent_drill_is_refused_and_the_first_continues(cluster: DrillCluster) -> None:
+    first = cluster.start(steady="10m")
+    until(lambda: '"probe":"page"' in cluster.recorded() or first.poll() is not None, 60.0, every=0.05)
+    second = finish(cluster.start())
     assert second.status == REFUSED, second.err
     assert "drill run" in second.json()["error"]["message"]
     assert first.poll() is None

@@ -15,7 +15,7 @@ from drkit.drill import record
 from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.write_ledger import DATABASE
 from drkit.drill.watch.wait_events import sample_wait_events
-from drkit.lab import postgres as servers
+from drkit.lab.postgres import server
 from drkit.postgres.pod_access import PodDatabase
 from tests.lab.fake_pod import LocalPod
 from tests.lab.waiting import until
@@ -45,17 +45,17 @@ def directory(lab_directory: Path) -> Iterator[Path]:
 def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) -> None:
     """The record names the event, the clients and the duration, and no process is left in the pod."""
     with ExitStack() as stack:
-        server = stack.enter_context(servers.server(directory, settings=_SETTINGS))
-        admin = stack.enter_context(server.dsn("postgres").connect())
+        primary = stack.enter_context(server(directory, settings=_SETTINGS))
+        admin = stack.enter_context(primary.dsn("postgres").connect())
         admin.execute("create role client login password 'client'")
         admin.execute(f"create database {DATABASE} owner client")
-        address = server.address(DATABASE, user="client", password="client")
+        address = primary.address(DATABASE, user="client", password="client")
         client = stack.enter_context(closing(psycopg.connect(address)))
         recorder = stack.enter_context(record.Recorder(directory / "record", time.monotonic()))
         client.pgconn.send_query(b"set synchronous_commit = on; create table written ()")
         with pytest.raises(psycopg.OperationalError, match="connection slots"):
             psycopg.connect(address)
-        pod, log = LocalPod(server, directory / "postgres"), directory / "postgres" / "log"
+        pod, log = LocalPod(primary, directory / "postgres"), directory / "postgres" / "log"
         with sample_wait_events(recorder, [("postgres/db", PodDatabase(pod, "postgres", "db-2", "postgres"))]):
             until(lambda: log.read_text().count("host=[local]") >= 3, 60, 0.1)
             waited = recorder.at()
@@ -64,7 +64,7 @@ def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) ->
         until(lambda: not pod.find_leftovers(), 30, 0.1)
     (event,) = record.read_record(recorder.path)
     assert isinstance(event, record.ClusterEvent)
-    more = dict(event.details)
-    assert waited - 1 < float(more.pop("seconds")) <= event.at
+    details = dict(event.details)
+    assert waited - 1 < float(details.pop("seconds")) <= event.at
     assert (event.type, event.subject) == (record.WAIT_ENDED, "postgres/db")
-    assert more == {"instance": "db-2", "clients": record.PROBES, "event": SYNC_REP}
+    assert details == {"instance": "db-2", "clients": record.PROBES, "event": SYNC_REP}

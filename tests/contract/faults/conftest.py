@@ -9,7 +9,7 @@ import pytest
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults.fault import FaultContext
 from drkit.lab.image_build import ensure_node
-from tests.contract.faults import machine as machines
+from tests.contract.faults.machine import NAME, boot_machine
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +24,7 @@ RUN = "20261122T024500Z-of-the-test"
 
 
 @pytest.fixture(autouse=True)
-def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def isolated_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the revert notes of each test in a private directory."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
@@ -33,7 +33,7 @@ def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def booted(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     """Boot one machine for the whole session."""
     image = ensure_node(docker_engine, None, PlainReporter())
-    with machines.machine(docker_engine, image, tmp_path_factory.mktemp("faults")) as running:
+    with boot_machine(docker_engine, image, tmp_path_factory.mktemp("faults")) as running:
         yield running
 
 
@@ -46,6 +46,6 @@ def machine(booted: Machine) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def means(machine: Machine) -> FaultContext:
+def context(machine: Machine) -> FaultContext:
     """Return the context for faults on the machine."""
-    return FaultContext(RUN, "of-the-test", {machines.NAME: machine.node}, servers=(machines.NAME,))
+    return FaultContext(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
-from drkit.lab import containers, extra_nodes
+from drkit.lab import container_files, containers, extra_nodes
 from tests.docker_containers import node_container
 from tests.lab.waiting import until
 
@@ -92,7 +92,7 @@ class Machine:
 
 
 @contextmanager
-def machine(engine: DockerClient, image: str, directory: Path) -> Iterator[Machine]:
+def boot_machine(engine: DockerClient, image: str, directory: Path) -> Iterator[Machine]:
     """Run the machine for the duration of the block, after removing those of killed sessions."""
     for owner in containers.list_labs(engine, LABEL):
         if not Path("/proc", owner).exists():
@@ -121,13 +121,13 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
         memswap_limit=MEMORY,
     )
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
-    server.with_copy_into_container(directory / "key.pub", extra_nodes.AUTHORIZED_KEYS, 0o600)
+    server.with_copy_into_container(directory / "key.pub", container_files.AUTHORIZED_KEYS, 0o600)
     server.with_copy_into_container(config.encode(), "/etc/rancher/k3s/config.yaml")
     container = server.start().get_wrapped_container()
     (directory / "known_hosts").write_text(f"{address} {extra_nodes.wait_for_ssh(container, address)}\n")
     ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
-    done = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")
-    assert done.returncode == 0, done.stderr
+    result = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")
+    assert result.returncode == 0, result.stderr
     booted.wait_until_healthy()
     return booted

@@ -72,7 +72,7 @@ class FakeRevertTimer:
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch) -> FakeRevertTimer:
+def revert_timer(monkeypatch: pytest.MonkeyPatch) -> FakeRevertTimer:
     """Replace all revert timers with one fake."""
     timer = FakeRevertTimer()
     for name in ("arm", "run_guarded", "is_armed", "fire"):
@@ -82,8 +82,8 @@ def here(monkeypatch: pytest.MonkeyPatch) -> FakeRevertTimer:
 
 
 @pytest.fixture
-def means(api: MemoryApi) -> FaultContext:
-    """Return a fault context. The ``here`` fixture keeps commands from running on the local node."""
+def context(api: MemoryApi) -> FaultContext:
+    """Return a fault context. The ``revert_timer`` fixture keeps commands from running on the local node."""
     return FaultContext(RUN, "of-the-test", {"s1": LocalNode("s1")}, servers=("s1",), kube=connect(api.access))
 
 
@@ -99,8 +99,8 @@ DELETE = Injection("delete-pod", "web/a", 0.0, 1.0)
 DRAIN = Injection("drain", "n1", 0.0, 1.0)
 
 
-def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, means: FaultContext) -> None:
-    fault = factory.create_fault(DELETE, means)
+def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, context: FaultContext) -> None:
+    fault = factory.create_fault(DELETE, context)
     with pytest.raises(FaultFailed):
         fault.inject()
     assert fault.prepare().affected_nodes == ("n1",)
@@ -112,9 +112,9 @@ def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, means: FaultC
     assert pod_names(api) == {"b", "d"}
 
 
-def test_replacement_pod_with_same_name_is_not_deleted(api: MemoryApi, means: FaultContext) -> None:
+def test_replacement_pod_with_same_name_is_not_deleted(api: MemoryApi, context: FaultContext) -> None:
     """A StatefulSet reuses pod names, so a new UID confirms the deletion."""
-    fault = factory.create_fault(DELETE, means)
+    fault = factory.create_fault(DELETE, context)
     fault.arm(LONG)
     api.objects[PODS.path][0]["metadata"]["uid"] = "another"
     assert "already deleted" in fault.inject()
@@ -124,50 +124,50 @@ def test_replacement_pod_with_same_name_is_not_deleted(api: MemoryApi, means: Fa
 
 @pytest.mark.parametrize(("grace", "sent"), [(None, None), (0, 1), (7, 7)])
 def test_grace_period_is_passed_on_but_is_never_zero(
-    api: MemoryApi, means: FaultContext, monkeypatch: pytest.MonkeyPatch, grace: int | None, sent: int | None
+    api: MemoryApi, context: FaultContext, monkeypatch: pytest.MonkeyPatch, grace: int | None, sent: int | None
 ) -> None:
     """With 0, the API drops the pod while it still runs, and a new pod could start on the same disk."""
     bodies = []
-    answer = api.answer
+    original_answer = api.answer
 
     def record_deletion(method: str, target: str, headers: Any, body: bytes) -> Any:
         if method == "DELETE":
             bodies.append(json.loads(body))
-        return answer(method, target, headers, body)
+        return original_answer(method, target, headers, body)
 
     monkeypatch.setattr(api, "answer", record_deletion)
-    fault = factory.create_fault(Injection("delete-pod", "web/a", 0.0, 1.0, {"grace": grace}), means)
+    fault = factory.create_fault(Injection("delete-pod", "web/a", 0.0, 1.0, {"grace": grace}), context)
     fault.arm(LONG)
     fault.inject()
     assert [payload.get("gracePeriodSeconds") for payload in bodies] == [sent]
 
 
-def test_unowned_or_missing_pod_is_refused(api: MemoryApi, means: FaultContext) -> None:
+def test_unowned_or_missing_pod_is_refused(api: MemoryApi, context: FaultContext) -> None:
     """A pod without an owner would not be recreated."""
     api.add(PODS, pod("alone", owner=""))
     assert (
         "has no controller"
-        in factory.create_fault(Injection("delete-pod", "web/alone", 0, 1), means).prepare().obstacle
+        in factory.create_fault(Injection("delete-pod", "web/alone", 0, 1), context).prepare().obstacle
     )
-    missing = factory.create_fault(Injection("delete-pod", "web/missing", 0, 1), means)
+    missing = factory.create_fault(Injection("delete-pod", "web/missing", 0, 1), context)
     assert "no pod" in missing.prepare().obstacle
     with pytest.raises(PreflightFailed):
         missing.arm(LONG)
     with pytest.raises(PreflightFailed):
-        factory.create_fault(Injection("delete-pod", "no-namespace", 0, 1), means)
+        factory.create_fault(Injection("delete-pod", "no-namespace", 0, 1), context)
 
 
-def test_ineffective_deletion_is_not_confirmed(means: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = factory.create_fault(DELETE, means)
+def test_ineffective_deletion_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault = factory.create_fault(DELETE, context)
     fault.arm(LONG)
-    monkeypatch.setattr(type(means.api()), "delete", lambda *_, **__: True)
+    monkeypatch.setattr(type(context.api()), "delete", lambda *_, **__: True)
     fault.inject()
     assert fault.confirm() == ""
 
 
-@pytest.mark.usefixtures("here")
-def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, means: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, means)
+@pytest.mark.usefixtures("revert_timer")
+def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, context: FaultContext) -> None:
+    fault = factory.create_fault(DRAIN, context)
     with pytest.raises(FaultFailed):
         fault.inject()
     assert pod_names(api) == {"a", "b", "d"}
@@ -185,20 +185,20 @@ def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, means: Fa
     fault.revert()
 
 
-@pytest.mark.usefixtures("here")
-def test_existing_cordon_is_preserved(api: MemoryApi, means: FaultContext) -> None:
+@pytest.mark.usefixtures("revert_timer")
+def test_existing_cordon_is_preserved(api: MemoryApi, context: FaultContext) -> None:
     stored_node(api)["spec"]["unschedulable"] = True
-    fault = factory.create_fault(DRAIN, means)
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     assert "already cordoned" in fault.inject()
     fault.revert()
     assert stored_node(api)["spec"]["unschedulable"] is True
-    assert revert_leftovers("of-the-test", [], kube=means.kube).done == []
+    assert revert_leftovers("of-the-test", [], kube=context.kube).done == []
 
 
-@pytest.mark.usefixtures("here")
+@pytest.mark.usefixtures("revert_timer")
 def test_eviction_blocked_by_budget_is_retried_and_reported(
-    api: MemoryApi, means: FaultContext, monkeypatch: pytest.MonkeyPatch
+    api: MemoryApi, context: FaultContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def count_attempts() -> int:
         return sum("pods/a/eviction" in request for request in api.requests)
@@ -207,7 +207,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 3)
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
-    fault = factory.create_fault(DRAIN, means)
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     message = fault.inject()
     assert "1 pods evicted" in message
@@ -217,40 +217,40 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
 
 
 def test_drain_stops_evicting_after_revert_timer_fires(
-    api: MemoryApi, means: FaultContext, here: FakeRevertTimer, monkeypatch: pytest.MonkeyPatch
+    api: MemoryApi, context: FaultContext, revert_timer: FakeRevertTimer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
-    api.on_request = lambda path: setattr(here, "waiting", "eviction" not in path and here.waiting)
-    fault = factory.create_fault(DRAIN, means)
+    api.on_request = lambda path: setattr(revert_timer, "waiting", "eviction" not in path and revert_timer.waiting)
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
     assert pod_names(api) == {"a", "d"}
 
 
-@pytest.mark.usefixtures("here")
-def test_ineffective_drain_is_not_confirmed(means: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(type(means.api()), "patch", lambda *_, **__: {})
-    monkeypatch.setattr(type(means.api()), "evict", lambda *_, **__: True)
-    fault = factory.create_fault(DRAIN, means)
+@pytest.mark.usefixtures("revert_timer")
+def test_ineffective_drain_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(type(context.api()), "patch", lambda *_, **__: {})
+    monkeypatch.setattr(type(context.api()), "evict", lambda *_, **__: True)
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
     assert fault.confirm() == ""
 
 
-@pytest.mark.usefixtures("here")
-def test_cleanup_uncordons_node_once(api: MemoryApi, means: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, means)
+@pytest.mark.usefixtures("revert_timer")
+def test_cleanup_uncordons_node_once(api: MemoryApi, context: FaultContext) -> None:
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
-    assert revert_leftovers("of-the-test", [], kube=means.kube).done == [f"n1 was uncordoned ({RUN}-0)"]
+    assert revert_leftovers("of-the-test", [], kube=context.kube).done == [f"n1 was uncordoned ({RUN}-0)"]
     assert stored_node(api)["spec"] == {}
-    assert revert_leftovers("of-the-test", [], kube=means.kube).done == []
+    assert revert_leftovers("of-the-test", [], kube=context.kube).done == []
 
 
-@pytest.mark.usefixtures("here")
-def test_cordon_is_retried_after_conflict(api: MemoryApi, means: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, means)
+@pytest.mark.usefixtures("revert_timer")
+def test_cordon_is_retried_after_conflict(api: MemoryApi, context: FaultContext) -> None:
+    fault = factory.create_fault(DRAIN, context)
     fault.arm(LONG)
     api.fail("nodes/n1", status=409)
     api.faults[-1].matches = "^/api/v1/nodes/n1.*fieldManager"

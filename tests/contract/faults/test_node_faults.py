@@ -47,16 +47,16 @@ class NodeFaultSuite(FaultSuite):
     """A shell script that succeeds on the node while the fault is in effect."""
 
     @pytest.fixture
-    def make(self, means: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(injection(self.kind, **self.options), means)
+    def make_fault(self, context: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(injection(self.kind, **self.options), context)
 
     @pytest.fixture
-    def there(self, machine: Machine) -> EffectCheck:
+    def has_effect(self, machine: Machine) -> EffectCheck:
         """Observe the effect through Docker, without SSH."""
         return lambda: machine.succeeds(self.effect)
 
     @pytest.fixture
-    def remains(self, machine: Machine) -> Callable[[], str]:
+    def list_leftovers(self, machine: Machine) -> Callable[[], str]:
         return machine.list_leftovers
 
     @pytest.fixture
@@ -65,16 +65,16 @@ class NodeFaultSuite(FaultSuite):
         monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
 
     def test_cleanup_reverts_leftover_fault_once(
-        self, make: FaultFactory, there: EffectCheck, machine: Machine
+        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
         cleaned = revert_leftovers("of-the-test", [machine.node])
         assert cleaned.failed == []
         assert len(cleaned.done) == 1
         assert cleaned.done[0].startswith(NAME)
-        assert not there()
+        assert not has_effect()
         assert machine.list_leftovers() == ""
         assert revert_leftovers("of-the-test", [machine.node]).done == []
 
@@ -83,7 +83,7 @@ class PartitionFaultSuite(NodeFaultSuite):
     """Tests for faults that make the peer unreachable. Every check sends packets."""
 
     @pytest.fixture
-    def there(self, machine: Machine) -> EffectCheck:
+    def has_effect(self, machine: Machine) -> EffectCheck:
         return lambda: not machine.reaches_peer()
 
 
@@ -126,7 +126,7 @@ class TestDelayOfAll(NodeFaultSuite):
     options: ClassVar[dict[str, Any]] = {"delay": 0.2, "to": "all", "loss_percent": 0.001}
 
     @pytest.fixture
-    def there(self, machine: Machine) -> EffectCheck:
+    def has_effect(self, machine: Machine) -> EffectCheck:
         """Observe the delay by pinging the test host."""
         return lambda: machine.succeeds(f"ping -c 1 -W 5 {machine.gateway} | grep 'time=[2-9][0-9][0-9]'")
 
@@ -144,17 +144,17 @@ class TestPressMemory(NodeFaultSuite):
 
     kind = "press-memory"
     options: ClassVar[dict[str, Any]] = {"leave_bytes": 800 * 2**20}
-    effect = "systemctl is-active --quiet 'drkit-drill-*-holds.service'"
+    effect = "systemctl is-active --quiet 'drkit-drill-*-effect.service'"
 
     def test_revert_detects_that_memory_pressure_ended_early(
-        self, make: FaultFactory, there: EffectCheck, machine: Machine
+        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
-        until(there)
-        machine.sh("systemctl kill --signal=KILL 'drkit-drill-*-holds.service'")
-        until(lambda: not there())
+        until(has_effect)
+        machine.sh("systemctl kill --signal=KILL 'drkit-drill-*-effect.service'")
+        until(lambda: not has_effect())
         assert fault.revert() == NOTHING_TO_REVERT
         assert machine.list_leftovers() == ""
 
@@ -178,21 +178,21 @@ def run_fault_cycle(fault: Fault) -> None:
 
 
 @pytest.mark.parametrize("process", ["etcd", "containerd", "k3s"])
-def test_killed_process_is_confirmed_and_restarts(process: str, means: FaultContext, machine: Machine) -> None:
-    run_fault_cycle(factory.create_fault(injection("kill-process", process=process, signal="KILL"), means))
+def test_killed_process_is_confirmed_and_restarts(process: str, context: FaultContext, machine: Machine) -> None:
+    run_fault_cycle(factory.create_fault(injection("kill-process", process=process, signal="KILL"), context))
     machine.wait_until_healthy()
     assert machine.list_leftovers() == ""
 
 
-def test_service_restart_is_confirmed(means: FaultContext, machine: Machine) -> None:
+def test_service_restart_is_confirmed(context: FaultContext, machine: Machine) -> None:
     """The confirmation is a new systemd invocation ID."""
-    run_fault_cycle(factory.create_fault(injection("restart-service", unit="k3s"), means))
+    run_fault_cycle(factory.create_fault(injection("restart-service", unit="k3s"), context))
     assert machine.list_leftovers() == ""
 
 
 @pytest.mark.usefixtures("machine")
-def test_ineffective_restart_is_not_confirmed(means: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = factory.create_fault(injection("restart-service", unit="k3s"), means)
+def test_ineffective_restart_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault = factory.create_fault(injection("restart-service", unit="k3s"), context)
     fault.arm(LONG)
     monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
     fault.inject()
@@ -200,14 +200,14 @@ def test_ineffective_restart_is_not_confirmed(means: FaultContext, monkeypatch: 
     fault.revert()
 
 
-def test_k3s_binary_is_replaced_and_restored(means: FaultContext, machine: Machine, tmp_path: Path) -> None:
+def test_k3s_binary_is_replaced_and_restored(context: FaultContext, machine: Machine, tmp_path: Path) -> None:
     from dataclasses import replace  # noqa: PLC0415 - only this test needs it
 
     content = machine.sh("cat /usr/local/bin/k3s").stdout
     before = machine.sh("sha256sum /usr/local/bin/*").stdout
     other = tmp_path / "k3s"
     other.write_text(content + "\n# another one\n")
-    fault = factory.create_fault(injection("upgrade-k3s"), replace(means, k3s_binary=other))
+    fault = factory.create_fault(injection("upgrade-k3s"), replace(context, k3s_binary=other))
     assert fault.prepare().obstacle == ""
     fault.arm(LONG)
     assert fault.confirm() == ""
@@ -220,7 +220,7 @@ def test_k3s_binary_is_replaced_and_restored(means: FaultContext, machine: Machi
 
 
 @pytest.mark.parametrize(
-    ("kind", "options", "said"),
+    ("kind", "options", "message"),
     [
         ("fill-disk", {"path": "/var", "leave_bytes": 0}, "container"),
         ("fill-disk", {"path": "/no/such/directory", "leave_bytes": 0}, "no directory"),
@@ -234,38 +234,38 @@ def test_k3s_binary_is_replaced_and_restored(means: FaultContext, machine: Machi
     ],
 )
 def test_impossible_fault_is_refused_with_reason(
-    kind: str, options: dict[str, Any], said: str, means: FaultContext, machine: Machine
+    kind: str, options: dict[str, Any], message: str, context: FaultContext, machine: Machine
 ) -> None:
-    assert said in factory.create_fault(injection(kind, **options), means).prepare().obstacle
+    assert message in factory.create_fault(injection(kind, **options), context).prepare().obstacle
     assert machine.list_leftovers() == ""
 
 
-def test_api_server_cannot_be_isolated_from_the_api(means: FaultContext, machine: Machine) -> None:
+def test_api_server_cannot_be_isolated_from_the_api(context: FaultContext, machine: Machine) -> None:
     address = machine.sh("hostname -I").stdout.split()[0]
-    fault = factory.create_fault(injection("isolate-from-api", servers=[f"{address}:6443"]), means)
+    fault = factory.create_fault(injection("isolate-from-api", servers=[f"{address}:6443"]), context)
     assert "itself" in fault.prepare().obstacle
 
 
-def test_delay_is_refused_only_without_netem(means: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), means)
+def test_delay_is_refused_only_without_netem(context: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), context)
     obstacle = fault.prepare().obstacle
     assert obstacle == "" if machine.succeeds(TRY_NETEM) else "modprobe sch_netem" in obstacle
     assert machine.list_leftovers() == ""
 
 
-def test_ssh_keeps_working_during_isolation(means: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("isolate", peers=[machine.gateway, PEER]), means)
+def test_ssh_keeps_working_during_isolation(context: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("isolate", peers=[machine.gateway, PEER]), context)
     fault.arm(LONG)
     fault.inject()
     assert not machine.succeeds(f"ping -c 1 -W 1 {machine.gateway}")
-    assert means.nodes[NAME].run(["true"], deadline=10).status == 0
+    assert context.nodes[NAME].run(["true"], deadline=10).status == 0
     fault.revert()
     assert machine.succeeds(f"ping -c 1 -W 1 {machine.gateway}")
 
 
-def test_cleanup_removes_filler_file_after_reboot(means: FaultContext, machine: Machine) -> None:
+def test_cleanup_removes_filler_file_after_reboot(context: FaultContext, machine: Machine) -> None:
     """A reboot removes the timer and its script, so the file is also recorded on disk."""
-    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), means)
+    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
@@ -273,8 +273,8 @@ def test_cleanup_removes_filler_file_after_reboot(means: FaultContext, machine: 
     assert machine.list_leftovers() == ""
 
 
-def test_revert_removes_filler_file_after_reboot(means: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), means)
+def test_revert_removes_filler_file_after_reboot(context: FaultContext, machine: Machine) -> None:
+    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
@@ -283,8 +283,8 @@ def test_revert_removes_filler_file_after_reboot(means: FaultContext, machine: M
     assert machine.list_leftovers() == ""
 
 
-def test_revert_timer_retries_after_failure(means: FaultContext, machine: Machine) -> None:
-    timer = RevertTimer(means.nodes[NAME], "retried")
+def test_revert_timer_retries_after_failure(context: FaultContext, machine: Machine) -> None:
+    timer = RevertTimer(context.nodes[NAME], "retried")
     timer.arm("[ -e /run/may ] || return 1", "done", 0.1)
     was_restarted = "systemctl show drkit-drill-retried.service -P NRestarts | grep -q '^[1-9]'"
     until(lambda: machine.succeeds(was_restarted), every=0.5)

@@ -68,7 +68,7 @@ def power(api: HetznerStandIn) -> HetznerPower:
 
 
 @pytest.fixture
-def means(power: HetznerPower) -> FaultContext:
+def context(power: HetznerPower) -> FaultContext:
     """Return a fault context with a local watchdog."""
     return FaultContext(RUN, CLUSTER, {}, power=power, watchdog=LocalWatchdog())
 
@@ -101,16 +101,16 @@ class ProviderFaultSuite(FaultSuite):
         raise NotImplementedError
 
     @pytest.fixture
-    def make(self, means: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), means)
+    def make_fault(self, context: FaultContext) -> FaultFactory:
+        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
 
     @pytest.fixture
-    def there(self, api: HetznerStandIn) -> EffectCheck:
+    def has_effect(self, api: HetznerStandIn) -> EffectCheck:
         """Observe the effect through a separate client."""
         return lambda: self.effect(api)
 
     @pytest.fixture
-    def remains(self) -> Callable[[], str]:
+    def list_leftovers(self) -> Callable[[], str]:
         return leftover_notes
 
     @pytest.fixture
@@ -118,43 +118,43 @@ class ProviderFaultSuite(FaultSuite):
         """Make the provider accept the request without acting on it."""
         monkeypatch.setattr(HetznerPower, self.power_method, lambda *_: None)
 
-    def test_fault_declares_that_it_needs_a_watchdog(self, make: FaultFactory) -> None:
-        assert make().prepare().needs_watchdog
+    def test_fault_declares_that_it_needs_a_watchdog(self, make_fault: FaultFactory) -> None:
+        assert make_fault().prepare().needs_watchdog
 
     def test_fault_without_watchdog_requires_force(
-        self, means: FaultContext, there: EffectCheck, power: HetznerPower
+        self, context: FaultContext, has_effect: EffectCheck, power: HetznerPower
     ) -> None:
         """If forced, the fault is reverted by drkit's next run."""
         injection = Injection(self.kind, TARGET_NODE, 0.0, 1.0)
         with pytest.raises(PreflightFailed, match="no watchdog would revert it"):
-            factory.create_fault(injection, replace(means, watchdog=None)).arm(LONG)
+            factory.create_fault(injection, replace(context, watchdog=None)).arm(LONG)
         assert leftover_notes() == ""
-        fault = factory.create_fault(injection, replace(means, watchdog=None, allow_unwatched=True))
+        fault = factory.create_fault(injection, replace(context, watchdog=None, allow_unwatched=True))
         assert "only this or the next drkit run" in fault.arm(LONG)
         fault.inject()
-        assert there()
+        assert has_effect()
         assert len(revert_leftovers(CLUSTER, [], power).done) == 1
-        assert not there()
+        assert not has_effect()
         assert leftover_notes() == ""
 
     def test_cleanup_reverts_leftover_fault_of_same_cluster_once(
-        self, make: FaultFactory, means: FaultContext, there: EffectCheck, power: HetznerPower
+        self, make_fault: FaultFactory, context: FaultContext, has_effect: EffectCheck, power: HetznerPower
     ) -> None:
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
         assert revert_leftovers("another-cluster", [], power).done == []
         assert len(revert_leftovers(CLUSTER, []).failed) == 1
-        assert there()
-        cleaned = revert_leftovers(CLUSTER, [], power, watchdog=means.watchdog)
+        assert has_effect()
+        cleaned = revert_leftovers(CLUSTER, [], power, watchdog=context.watchdog)
         assert cleaned.failed == []
         assert len(cleaned.done) == 1
-        assert not there()
+        assert not has_effect()
         assert leftover_notes() == ""
         assert revert_leftovers(CLUSTER, [], power).done == []
 
     def test_watchdog_reverts_after_sigkill_without_exposing_token(
-        self, api: HetznerStandIn, there: EffectCheck
+        self, api: HetznerStandIn, has_effect: EffectCheck
     ) -> None:
         script = (
             "import sys, time\n"
@@ -167,9 +167,9 @@ class ProviderFaultSuite(FaultSuite):
             "power = HetznerPower(sys.stdin.readline().strip(), sys.argv[1], PlainReporter(), pause=0.01)\n"
             "means = FaultContext(sys.argv[3], 'of-the-test', {}, power=power, watchdog=LocalWatchdog())\n"
             "fault = factory.create_fault(Injection(sys.argv[2], 'k3s-w1', 0, 1), means)\n"
-            "said = fault.arm(6.0)\n"
+            "message = fault.arm(6.0)\n"
             "fault.inject()\n"
-            "print(said.split()[1], flush=True)\n"
+            "print(message.split()[1], flush=True)\n"
             "time.sleep(600)\n"
         )
         child = subprocess.Popen(
@@ -184,12 +184,12 @@ class ProviderFaultSuite(FaultSuite):
         child.stdin.write(f"{TOKEN}\n")
         child.stdin.flush()
         watchdog = int(child.stdout.readline())
-        assert there()
+        assert has_effect()
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
-        assert not any(TOKEN in word for word in command_line(watchdog))
+        assert not any(TOKEN in argument for argument in command_line(watchdog))
         assert TOKEN.encode() not in Path(f"/proc/{watchdog}/environ").read_bytes()
-        until(lambda: not there())
+        until(lambda: not has_effect())
         until(lambda: not Path(f"/proc/{watchdog}").exists())
         assert leftover_notes() == ""
 
@@ -212,23 +212,23 @@ class TestPowerOff(ProviderFaultSuite):
     def effect(self, api: HetznerStandIn) -> bool:
         return is_off(api)
 
-    def test_revert_waits_for_pending_power_off(self, make: FaultFactory, api: HetznerStandIn) -> None:
+    def test_revert_waits_for_pending_power_off(self, make_fault: FaultFactory, api: HetznerStandIn) -> None:
         """The status is "running" until the action ends. Trusting it would leave the server off."""
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         api.project.injected.seconds = 3.0
-        impatient = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=0.1, pause=0.005)
+        short_timeout_power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=0.1, pause=0.005)
         with pytest.raises(ProviderFailed, match="is still running"):
-            impatient.power_off(TARGET_NODE)
+            short_timeout_power.power_off(TARGET_NODE)
         api.project.injected.seconds = 0.0
         assert not is_off(api)
         assert "is powered on again" in fault.revert()
         assert not is_off(api)
         assert leftover_notes() == ""
 
-    def test_revert_detects_external_power_on(self, make: FaultFactory, power: HetznerPower) -> None:
+    def test_revert_detects_external_power_on(self, make_fault: FaultFactory, power: HetznerPower) -> None:
         """The fault ended at an unknown time, so the drill measured a shorter one."""
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
         power.power_on(TARGET_NODE)
@@ -242,9 +242,11 @@ class TestDetach(ProviderFaultSuite):
     def effect(self, api: HetznerStandIn) -> bool:
         return is_detached(api)
 
-    def test_revert_restores_target_with_private_ip_setting(self, make: FaultFactory, api: HetznerStandIn) -> None:
+    def test_revert_restores_target_with_private_ip_setting(
+        self, make_fault: FaultFactory, api: HetznerStandIn
+    ) -> None:
         before = not_none(client(api).load_balancers.get_by_name("k3s-lb")).targets
-        fault = make()
+        fault = make_fault()
         fault.arm(LONG)
         fault.inject()
         fault.revert()
@@ -255,20 +257,20 @@ class TestDetach(ProviderFaultSuite):
 
 
 def test_watchdog_falls_back_to_an_unaffected_host(power: HetznerPower) -> None:
-    named, worker, server = (LocalNode(name) for name in ("k3s-w2", "k3s-w1", "k3s-mgr"))
-    watchdog = HostWatchdog(named, [server, worker])
+    configured, worker, server = (LocalNode(name) for name in ("k3s-w2", "k3s-w1", "k3s-mgr"))
+    watchdog = HostWatchdog(configured, [server, worker])
     assert (watchdog.host("k3s-w1"), watchdog.host("k3s-w2")) == ("k3s-w2", "k3s-mgr")
-    both = watchdog.avoiding(["k3s-w2", "k3s-mgr"])
-    assert (both.host("k3s-mgr"), both.host("k3s-w1")) == ("k3s-w1", "")
-    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert("k3s-w1"), both.host("k3s-w1"))
-    assert "and all of its fallbacks" in both.find_obstacle(note, power)
+    avoiding_both = watchdog.avoiding(["k3s-w2", "k3s-mgr"])
+    assert (avoiding_both.host("k3s-mgr"), avoiding_both.host("k3s-w1")) == ("k3s-w1", "")
+    note = RevertNote("n", CLUSTER, "power-off", ProviderRevert("k3s-w1"), avoiding_both.host("k3s-w1"))
+    assert "and all of its fallbacks" in avoiding_both.find_obstacle(note, power)
 
 
 def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, power: HetznerPower) -> None:
     """No timer fires in this case, so the next run has to revert the fault."""
 
     class UnreachableNode(LocalNode):
-        def _start(self, *_what: object) -> NoReturn:
+        def _start(self, *_args: object) -> NoReturn:
             raise NodeUnreachable(f"{self.name} does not answer")
 
     power.power_off(TARGET_NODE)
@@ -280,8 +282,8 @@ def test_cleanup_reverts_once_when_watchdog_is_unreachable(api: HetznerStandIn, 
     assert not cleaned.failed
     assert not is_off(api)
     power.power_off(TARGET_NODE)  # the owner does this on purpose, days later
-    again = revert_leftovers(CLUSTER, [], power, watchdog=dead)
-    assert not again.done + again.failed
+    second_run = revert_leftovers(CLUSTER, [], power, watchdog=dead)
+    assert not second_run.done + second_run.failed
     assert revert_leftovers(CLUSTER, [], power, watchdog=HostWatchdog(LocalNode("k3s-w2"))).done
     assert is_off(api)
     assert not list_notes(CLUSTER)
@@ -316,19 +318,19 @@ def test_target_selected_by_label_cannot_be_detached(power: HetznerPower) -> Non
         assert "not a direct target" in refusal_reason(fault)
 
 
-def test_server_unknown_to_provider_is_refused(means: FaultContext) -> None:
-    assert "no machine" in refusal_reason(factory.create_fault(Injection("power-off", "nobody", 0.0, 1.0), means))
+def test_server_unknown_to_provider_is_refused(context: FaultContext) -> None:
+    assert "no machine" in refusal_reason(factory.create_fault(Injection("power-off", "nobody", 0.0, 1.0), context))
 
 
-def test_server_that_is_already_off_is_refused(means: FaultContext, power: HetznerPower) -> None:
+def test_server_that_is_already_off_is_refused(context: FaultContext, power: HetznerPower) -> None:
     power.power_off(TARGET_NODE)
-    assert "already off" in refusal_reason(factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), means))
+    assert "already off" in refusal_reason(factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context))
 
 
 def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
-    means: FaultContext, api: HetznerStandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
+    context: FaultContext, api: HetznerStandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fault = factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), means)
+    fault = factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
     real_power_off = power.power_off
 
     def delayed_power_off(server: str) -> None:

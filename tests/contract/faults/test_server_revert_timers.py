@@ -44,7 +44,7 @@ class TestCordon(NodeFaultSuite):
     effect: ClassVar[str] = f"k3s kubectl get node {NAME} -o 'jsonpath={{.spec.unschedulable}}' | grep -q true"
 
     @pytest.fixture
-    def means(self, machine: Machine) -> Iterator[FaultContext]:
+    def context(self, machine: Machine) -> Iterator[FaultContext]:
         """Yield a fault context that reaches the API through an SSH tunnel."""
         with closing(SshTransport([machine.node])) as tunnel:
             yield FaultContext(RUN, "of-the-test", {NAME: machine.node}, servers=(NAME,), kube=HttpApi(tunnel))
@@ -71,7 +71,7 @@ def api(machine: Machine) -> Iterator[HetznerStandIn]:
 
 
 @pytest.fixture
-def watched(machine: Machine, api: HetznerStandIn) -> FaultContext:
+def watchdog_context(machine: Machine, api: HetznerStandIn) -> FaultContext:
     """Return a fault context with the machine as watchdog."""
     power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
     return FaultContext(RUN, "of-the-test", {}, power=power, watchdog=HostWatchdog(machine.node))
@@ -79,9 +79,13 @@ def watched(machine: Machine, api: HetznerStandIn) -> FaultContext:
 
 @pytest.mark.parametrize(("kind", "seen"), [("power-off", is_off), ("detach", is_detached)])
 def test_host_watchdog_reverts_fault_and_protects_token(
-    kind: str, seen: Callable[[HetznerStandIn], bool], watched: FaultContext, api: HetznerStandIn, machine: Machine
+    kind: str,
+    seen: Callable[[HetznerStandIn], bool],
+    watchdog_context: FaultContext,
+    api: HetznerStandIn,
+    machine: Machine,
 ) -> None:
-    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watched)
+    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
     assert fault.prepare().obstacle == ""
     fault.arm(SHORT)
     assert machine.sh(f"stat -c '%a %U' /run/drkit-drill/{RUN}-0/header").stdout.split() == ["600", "root"]
@@ -95,8 +99,10 @@ def test_host_watchdog_reverts_fault_and_protects_token(
 
 
 @pytest.mark.parametrize("kind", ["power-off", "detach"])
-def test_revert_removes_timer_and_token_from_watchdog(kind: str, watched: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watched)
+def test_revert_removes_timer_and_token_from_watchdog(
+    kind: str, watchdog_context: FaultContext, machine: Machine
+) -> None:
+    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
     fault.arm(LONG)
     assert machine.list_leftovers()
     fault.inject()
@@ -105,10 +111,10 @@ def test_revert_removes_timer_and_token_from_watchdog(kind: str, watched: FaultC
     assert machine.list_leftovers() == ""
 
 
-def test_target_cannot_be_its_own_watchdog(watched: FaultContext) -> None:
-    itself = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
+def test_target_cannot_be_its_own_watchdog(watchdog_context: FaultContext) -> None:
+    target_node = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
     fault = factory.create_fault(
-        Injection("power-off", TARGET_NODE, 0.0, 1.0), replace(watched, watchdog=HostWatchdog(itself))
+        Injection("power-off", TARGET_NODE, 0.0, 1.0), replace(watchdog_context, watchdog=HostWatchdog(target_node))
     )
     assert "affects the watchdog" in fault.prepare().obstacle
     with pytest.raises(PreflightFailed):

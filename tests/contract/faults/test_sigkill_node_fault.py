@@ -82,7 +82,9 @@ def test_node_ends_up_clean_after_sigkill_at_any_point(machine: Machine, kind: s
     assert calls is not None
     assert machine.list_leftovers() == ""
     for moment in (0.3, 0.6, 0.75, 0.85, 0.95):
-        assert run_until_killed(machine, kind, max(1, round(calls * moment))) is None, "it was killed"
+        assert run_until_killed(machine, kind, max(1, round(calls * moment))) is None, (
+            "the process should have been killed"
+        )
         until(lambda: not machine.succeeds(_TIMER_PENDING), every=0.2)
         until(lambda: not machine.succeeds(effect_check), every=0.2)
         assert revert_leftovers("of-the-test", [machine.node]).failed == []

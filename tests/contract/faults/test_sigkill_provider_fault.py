@@ -95,7 +95,7 @@ def test_server_ends_up_running_after_sigkill_at_any_point(api: HetznerStandIn) 
     assert not is_off(api)
     assert leftover_notes() == ""
     for moment in (0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98):
-        assert run_until_killed(api, max(1, round(calls * moment))) is None, "it was killed"
+        assert run_until_killed(api, max(1, round(calls * moment))) is None, "the process should have been killed"
         until(lambda: not is_watched())
         assert not is_off(api), moment
         power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)

@@ -75,16 +75,16 @@ def config(tmp_path: Path, kube: MemoryApi) -> Path:
 
 def run_undo(config: Path, *args: str) -> tuple[int, str]:
     """Run ``drkit drill undo`` and return its exit code and stdout."""
-    done = CliRunner().invoke(app, ["drill", "undo", "--config", str(config), *args])
-    assert done.exit_code in {0, 3}, done.output
-    return done.exit_code, done.stdout
+    result = CliRunner().invoke(app, ["drill", "undo", "--config", str(config), *args])
+    assert result.exit_code in {0, 3}, result.output
+    return result.exit_code, result.stdout
 
 
 def test_leftover_fault_is_reverted_and_reported_once(api: HetznerStandIn, config: Path) -> None:
     status, stdout = run_undo(config, "--json")
     document = json.loads(stdout)
-    assert (status, document["failed"], len(document["undone"])) == (0, [], 1)
-    assert TARGET_NODE in document["undone"][0]
+    assert (status, document["failed"], len(document["reverted"])) == (0, [], 1)
+    assert TARGET_NODE in document["reverted"][0]
     assert not is_off(api)
     assert leftover_notes() == ""
     assert run_undo(config) == (0, "nothing to revert\n")
@@ -95,9 +95,9 @@ def test_faults_of_running_drill_are_not_reverted(api: HetznerStandIn, config: P
     kubeconfig(config.parent, "http://127.0.0.1:1")
     with lock_drills(CLUSTER, "drill control-plane-down"):
         for args in (("undo",), ("run", "worker-down")):
-            done = CliRunner().invoke(app, ["drill", *args, "--config", str(config), "--json"])
-            assert done.exit_code == ClusterBusy.exit_code, done.output
-            assert "drill control-plane-down" in json.loads(done.stdout)["error"]["message"]
+            result = CliRunner().invoke(app, ["drill", *args, "--config", str(config), "--json"])
+            assert result.exit_code == ClusterBusy.exit_code, result.output
+            assert "drill control-plane-down" in json.loads(result.stdout)["error"]["message"]
     assert is_off(api)
 
 
@@ -105,7 +105,7 @@ def test_failed_revert_exits_with_3_and_can_be_retried(api: HetznerStandIn, conf
     (config.parent / "token").write_text("another")
     status, stdout = run_undo(config, "--json")
     document = json.loads(stdout)
-    assert (status, document["undone"], len(document["failed"])) == (3, [], 1)
+    assert (status, document["reverted"], len(document["failed"])) == (3, [], 1)
     assert is_off(api)
     assert "NOT reverted: " in run_undo(config)[1]
     (config.parent / "token").write_text(TOKEN)

@@ -32,11 +32,11 @@ def api(machines: MemoryBackend) -> Iterator[HetznerStandIn]:
 
 
 @pytest.fixture
-def heard() -> RecordingReporter:
+def reporter() -> RecordingReporter:
     """Return a reporter that records the provider's messages."""
     return RecordingReporter()
 
 
 @pytest.fixture
-def provider(api: HetznerStandIn, heard: RecordingReporter) -> HetznerProvider:
-    return hetzner(api, heard)
+def provider(api: HetznerStandIn, reporter: RecordingReporter) -> HetznerProvider:
+    return hetzner(api, reporter)

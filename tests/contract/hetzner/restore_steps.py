@@ -18,10 +18,10 @@ TOKEN = "a-token-for-tests"
 APEX = "docfast.dev"
 
 
-def hetzner(api: HetznerStandIn, heard: RecordingReporter | None = None, **more: float) -> HetznerProvider:
+def hetzner(api: HetznerStandIn, reporter: RecordingReporter | None = None, **overrides: float) -> HetznerProvider:
     """Return a provider with a short poll interval."""
     return HetznerProvider(
-        api.token, api.endpoint, heard or RecordingReporter(), **{"timeout": 20.0, "pause": 0.005, **more}
+        api.token, api.endpoint, reporter or RecordingReporter(), **{"timeout": 20.0, "pause": 0.005, **overrides}
     )
 
 

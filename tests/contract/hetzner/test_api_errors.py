@@ -30,32 +30,34 @@ def test_lost_response_creates_no_duplicates(api: HetznerStandIn, provider: Hetz
     delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
     desired = requested_resources(document)
     paths = ("/networks", "/servers", "/load_balancers", "/zones/[0-9]+/rrsets")
-    api.project.injected.faults = [RequestFault(path, "POST", cut=True, after=True) for path in paths]
+    api.project.injected.faults = [RequestFault(path, "POST", disconnect=True, after=True) for path in paths]
     run_restore_steps(provider, desired)
     assert not [fault for fault in api.project.injected.faults if fault.times]
     assert len(project_state(api)["servers"]) == 4
 
 
-def test_transient_errors_are_retried(api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter) -> None:
+def test_transient_errors_are_retried(
+    api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter
+) -> None:
     desired = requested_resources(create_old_cluster(api))
     api.project.injected.faults = [
         RequestFault("/servers", "POST", status=423, code="locked"),
         RequestFault("/ssh_keys", "POST", status=503, code="unavailable"),
         RequestFault("/ssh_keys", "POST", status=500, code=""),
-        RequestFault("/server_types", "GET", cut=True),
+        RequestFault("/server_types", "GET", disconnect=True),
         RequestFault("/servers", "POST", status=429, code="rate_limit_exceeded"),
     ]
     run_restore_steps(provider, desired)
     assert not [fault for fault in api.project.injected.faults if fault.times]
-    assert any("locked" in note for note in heard.notes)
+    assert any("locked" in note for note in reporter.notes)
 
 
 def test_persistent_error_is_reported_after_the_timeout(api: HetznerStandIn) -> None:
     desired = requested_resources(create_old_cluster(api))
     api.project.injected.faults = [RequestFault("/ssh_keys", "POST", times=10**6, status=423, code="locked")]
-    with pytest.raises(ProviderFailed, match="locked") as caught:
+    with pytest.raises(ProviderFailed, match="locked") as excinfo:
         hetzner(api, timeout=0.3).ensure_shared_resources(desired)
-    assert caught.value.code == "locked"
+    assert excinfo.value.code == "locked"
 
 
 def test_server_is_returned_only_when_running(api: HetznerStandIn, provider: HetznerProvider) -> None:
@@ -79,7 +81,7 @@ def test_failed_action_of_a_new_firewall_is_reported(api: HetznerStandIn, provid
 def test_actions_of_a_creation_are_awaited_until_the_timeout(api: HetznerStandIn, lost_responses: int) -> None:
     client = HetznerApi(api.token, api.endpoint, RecordingReporter(), pause=0.005)
     api.project.injected.seconds = 3600
-    api.project.injected.faults = [RequestFault("/firewalls", "POST", times=lost_responses, cut=True, after=True)]
+    api.project.injected.faults = [RequestFault("/firewalls", "POST", times=lost_responses, disconnect=True, after=True)]
     _, actions = client.create("firewalls", "firewall", {"name": "new", "labels": {}})
     client.timeout = 0.1
     with pytest.raises(ProviderFailed, match="set_firewall_rules is still running"):
@@ -90,9 +92,9 @@ def test_project_limit_is_reported_with_a_hint(api: HetznerStandIn, provider: He
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.limits = {"servers": 4}
-    with pytest.raises(ProviderFailed, match="server_limit") as caught:
+    with pytest.raises(ProviderFailed, match="server_limit") as excinfo:
         provider.ensure_server(desired, desired.servers[0].name)
-    assert "higher limit" in caught.value.hint
+    assert "higher limit" in excinfo.value.hint
 
 
 def test_alternatives_are_tried_in_order_when_sold_out(api: HetznerStandIn, provider: HetznerProvider) -> None:
@@ -112,11 +114,11 @@ def test_discontinued_server_type_needs_an_alternative(
     document = create_old_cluster(api)
     types = product_catalog.server_types(api.project.injected)
     for server_type in types:
-        server_type["locations"] = [place for place in server_type["locations"] if place["name"] != "nbg1"]
+        server_type["locations"] = [location for location in server_type["locations"] if location["name"] != "nbg1"]
     monkeypatch.setattr(product_catalog, "server_types", lambda _: types)
-    with pytest.raises(ConfigurationError, match="cax11 in nbg1") as caught:
+    with pytest.raises(ConfigurationError, match="cax11 in nbg1") as excinfo:
         provider.check(requested_resources(document))
-    assert "server_type" in caught.value.hint
+    assert "server_type" in excinfo.value.hint
     desired = requested_resources(document, alternatives=[{"location": "fsn1"}])
     provider.check(desired)
     provider.ensure_shared_resources(desired)
@@ -124,14 +126,14 @@ def test_discontinued_server_type_needs_an_alternative(
 
 
 def test_sold_out_server_type_is_retried(
-    api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter
+    api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter
 ) -> None:
     desired = requested_resources(create_old_cluster(api))
     provider.ensure_shared_resources(desired)
     api.project.injected.faults = [RequestFault("/servers", "POST", times=2, status=412, code="resource_unavailable")]
-    server = hetzner(api, heard).ensure_server(desired, desired.servers[0].name)
+    server = hetzner(api, reporter).ensure_server(desired, desired.servers[0].name)
     assert server.location == "nbg1"
-    assert any("sold out: cax11 in nbg1" in note for note in heard.notes)
+    assert any("sold out: cax11 in nbg1" in note for note in reporter.notes)
 
 
 def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
@@ -139,9 +141,9 @@ def test_sold_out_error_lists_all_attempts(api: HetznerStandIn) -> None:
     provider = hetzner(api, timeout=0.3)
     hetzner(api).ensure_shared_resources(desired)
     api.project.injected.sold_out = {("cax11", "nbg1"), ("cax11", "fsn1")}
-    with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as caught:
+    with pytest.raises(ProviderFailed, match="cax11 in nbg1, cax11 in fsn1") as excinfo:
         provider.ensure_server(desired, desired.servers[0].name)
-    assert "alternatives" in caught.value.hint
+    assert "alternatives" in excinfo.value.hint
     assert any("sold out now" in note for note in provider.check(desired))
 
 
@@ -170,25 +172,25 @@ def test_server_that_never_starts_fails_and_can_be_destroyed(api: HetznerStandIn
 
 def test_alternative_with_another_architecture_is_refused(api: HetznerStandIn, provider: HetznerProvider) -> None:
     desired = requested_resources(create_old_cluster(api), alternatives=[{"server_type": "cx23"}])
-    with pytest.raises(ConfigurationError, match="cx23 is x86") as caught:
+    with pytest.raises(ConfigurationError, match="cx23 is x86") as excinfo:
         provider.check(desired)
-    assert "cax11, cax21" in caught.value.hint
+    assert "cax11, cax21" in excinfo.value.hint
 
 
 def test_wrong_token_is_reported_without_revealing_it(api: HetznerStandIn) -> None:
     desired = requested_resources(create_old_cluster(api))
-    with pytest.raises(ProviderFailed, match="unauthorized") as caught:
+    with pytest.raises(ProviderFailed, match="unauthorized") as excinfo:
         HetznerProvider("wrong-token", api.endpoint, RecordingReporter()).check(desired)
-    assert "API tokens" in caught.value.hint
-    assert "wrong-token" not in caught.value.message
+    assert "API tokens" in excinfo.value.hint
+    assert "wrong-token" not in excinfo.value.message
 
 
 def test_wrong_endpoint_raises_a_provider_error(api: HetznerStandIn) -> None:
     desired = requested_resources(create_old_cluster(api))
     provider = HetznerProvider(api.token, api.endpoint.replace("/v1", "/stand-in"), RecordingReporter(), timeout=0.1)
-    with pytest.raises(ProviderFailed) as caught:
+    with pytest.raises(ProviderFailed) as excinfo:
         provider.check(desired)
-    assert caught.value.message
+    assert excinfo.value.message
 
 
 def test_missing_dns_zone_is_reported_with_the_existing_zones(api: HetznerStandIn, provider: HetznerProvider) -> None:

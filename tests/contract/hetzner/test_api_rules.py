@@ -173,10 +173,10 @@ def test_ipv6_targets(api: HetznerStandIn, provider: HetznerProvider) -> None:
         target["server"]["ip"] = find_resource(api, "servers", name)["public_net"]["ipv6"]["ip"].replace("/64", "5")
     before = list(balancer["targets"])
     power = HetznerPower(api.token, api.endpoint, RecordingReporter(), pause=0.005)
-    (lead,) = power.attachments("k3s-w2")
-    power.detach(lead)
+    (attachment,) = power.attachments("k3s-w2")
+    power.detach(attachment)
     assert balancer["targets"] == before[:1]
-    power.attach(lead)
+    power.attach(attachment)
     assert balancer["targets"] == before
     workers = run_restore_steps(provider, requested_resources(topology(api)))[1:]
     assert [target["server"]["ip"] for target in balancer["targets"]] == [server.public[1] for server in workers]
@@ -200,7 +200,7 @@ def test_load_balancer_in_another_network(api: HetznerStandIn, provider: Hetzner
 
 @pytest.mark.parametrize("location", ["nbg1", "fsn1"])
 def test_lost_load_balancer_keeps_its_address(
-    api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter, location: str
+    api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter, location: str
 ) -> None:
     """The Primary IP is reused in its own location; elsewhere the user is warned."""
     create_old_cluster(api)
@@ -211,7 +211,7 @@ def test_lost_load_balancer_keeps_its_address(
     assert (find_resource(api, "load_balancers", "k3s-lb")["public_net"]["ipv4"]["ip"] == address) == (
         location == "nbg1"
     )
-    assert any(address in note for note in heard.notes) == (location != "nbg1")
+    assert any(address in note for note in reporter.notes) == (location != "nbg1")
 
 
 def test_subnets_of_a_lost_network(api: HetznerStandIn, provider: HetznerProvider) -> None:

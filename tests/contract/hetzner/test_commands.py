@@ -81,10 +81,10 @@ def back_up(api: HetznerStandIn, directory: Path, **vault: Any) -> None:
         drkit("backup", "cluster", expect=3)  # partial: there is no k3s
 
 
-def config(url: str = URL, tokens: Any = TOKENS, **more: Any) -> Config:
+def config(url: str = URL, tokens: Any = TOKENS, **overrides: Any) -> Config:
     """Return a configuration with two vaults on one Storage Box."""
     vault = {"url": url, "passphrase": {"env": "PASSPHRASE"}, "storage_box": tokens}
-    return Config.model_validate({"vaults": {"cluster": vault, "databases": vault}, **more})
+    return Config.model_validate({"vaults": {"cluster": vault, "databases": vault}, **overrides})
 
 
 def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
     (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), clusters={"new": target | change}))
     result = run_check(check)
-    assert (result.status, message in result.said) == (status, True), result.said
+    assert (result.status, message in result.message) == (status, True), result.message
 
 
 def test_storage_box_check(api: HetznerStandIn) -> None:
@@ -130,19 +130,19 @@ def test_storage_box_check(api: HetznerStandIn) -> None:
     result = run_check(check)
     assert result.status == "warning"
     for message in ("no snapshot plan", "no delete protection", "SSH is disabled", "external reachability is off"):
-        assert message in result.said
-    assert "has no Storage Box" in run_check(hetzner_checks.storage_box_checks(config())[0]).said
+        assert message in result.message
+    assert "has no Storage Box" in run_check(hetzner_checks.storage_box_checks(config())[0]).message
 
 
 def test_prune_token_on_the_backup_machine(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check warns only where both the signing key and the write token can be read."""
     add_storage_box(api.project, username="u1")
     check = hetzner_checks.storage_box_checks(config())[0]
-    assert "prune_token" not in run_check(check).said
+    assert "prune_token" not in run_check(check).message
     signing.load_or_create_signer(config(), may_create=True)
-    assert "prune_token" in run_check(check).said
+    assert "prune_token" in run_check(check).message
     monkeypatch.delenv("WRITER")
-    assert "prune_token" not in run_check(check).said
+    assert "prune_token" not in run_check(check).message
 
 
 def test_only_the_prune_job_gets_the_prune_token() -> None:
@@ -159,13 +159,13 @@ def test_only_the_prune_job_gets_the_prune_token() -> None:
 
 
 def test_status_and_prune(
-    api: HetznerStandIn, box: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api: HetznerStandIn, borg_server: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Status shows the fill level. Prune compacts only after a snapshot has succeeded."""
     raw = add_storage_box(api.project, username=getpass.getuser())
     raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
-    ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
-    back_up(api, tmp_path, url=box.url("k3s"), ssh=ssh, storage_box=TOKENS)
+    ssh = {"key": str(borg_server.key), "known_hosts": str(borg_server.known_hosts)}
+    back_up(api, tmp_path, url=borg_server.url("k3s"), ssh=ssh, storage_box=TOKENS)
     output = drkit("status", "--verbose")
     assert "Storage Box backups is 95% full" in output
     assert "snapshot plan" in output.lower()

@@ -39,9 +39,9 @@ def test_initial_host_key_is_recorded_and_can_be_replaced(
     assert server.host_keys == (document["ssh_keys"]["ed25519_public"],)
     assert server.has_bootstrap_key
     assert server.known_hosts() == f"{server.address} {server.host_keys[0]}\n"
-    both = provider.store_host_keys(server, (OWN_KEY, *server.host_keys))
-    assert provider.ensure_server(desired, server.name) == both
-    rotated = provider.store_host_keys(both, (OWN_KEY,))
+    with_both_keys = provider.store_host_keys(server, (OWN_KEY, *server.host_keys))
+    assert provider.ensure_server(desired, server.name) == with_both_keys
+    rotated = provider.store_host_keys(with_both_keys, (OWN_KEY,))
     assert rotated == replace(server, host_keys=(OWN_KEY,), has_bootstrap_key=False)
     assert provider.ensure_server(desired, server.name) == rotated
 

@@ -35,11 +35,11 @@ def _environment(api: HetznerStandIn, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def home(api: HetznerStandIn, box: BorgServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def home(api: HetznerStandIn, borg_server: BorgServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Serve the sub-account over SFTP on loopback, with the password that the API was given; yield its directory."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
         pytest.skip("sshd needs a mount namespace for a password file of its own")
-    shadow, create = box.directory / "shadow", create_storage_box.create_account
+    shadow, create = borg_server.directory / "shadow", create_storage_box.create_account
     shadow.touch()
 
     def on_loopback(*arguments: Any) -> create_storage_box.SubAccount:
@@ -50,19 +50,25 @@ def home(api: HetznerStandIn, box: BorgServer, monkeypatch: pytest.MonkeyPatch) 
         return replace(account, user="root", host="127.0.0.1")
 
     monkeypatch.setattr(create_storage_box, "create_account", on_loopback)
-    monkeypatch.setattr(create_storage_box, "PORT", box.port)
-    box.stop()
+    monkeypatch.setattr(create_storage_box, "PORT", borg_server.port)
+    borg_server.stop()
     options = ["UsePAM no", "PasswordAuthentication yes", "PermitRootLogin yes", "Subsystem sftp internal-sftp"]
-    options.append(f"ForceCommand internal-sftp -d {box.storage}")
+    options.append(f"ForceCommand internal-sftp -d {borg_server.storage}")
     isolated = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/shadow && exec "$@"', str(shadow)]
-    argv = ["/usr/sbin/sshd", "-D", "-f", str(box.directory / "sshd_config"), *(f"-o{option}" for option in options)]
+    argv = [
+        "/usr/sbin/sshd",
+        "-D",
+        "-f",
+        str(borg_server.directory / "sshd_config"),
+        *(f"-o{option}" for option in options),
+    ]
     sshd = process.spawn([*isolated, *argv], env=process.clean_environment())
-    yield box.storage
+    yield borg_server.storage
     process.stop(sshd)
 
 
 def test_init_sets_up_a_storage_box(
-    api: HetznerStandIn, box: BorgServer, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api: HetznerStandIn, borg_server: BorgServer, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only Hetzner's host gets the password; append-only keys are added once, and no password or token is stored."""
     directory, keys = tmp_path / "config", home / ".ssh/authorized_keys"
@@ -73,13 +79,13 @@ def test_init_sets_up_a_storage_box(
     assert not keys.exists()
 
     monkeypatch.setattr(
-        create_storage_box, "HOST_KEY", host_keys.parse_host_keys(box.known_hosts.read_text())[0].fingerprint
+        create_storage_box, "HOST_KEY", host_keys.parse_host_keys(borg_server.known_hosts.read_text())[0].fingerprint
     )
     status, output = init(directory, *arguments)
     assert status == 0, output
     assert ["--append-only" in line for line in keys.read_text().splitlines()] == [True, True]
     vault = load_config(directory / "drkit.yaml").vaults["databases"]
-    assert vault.url == f"ssh://root@127.0.0.1:{box.port}/./drkit/databases"
+    assert vault.url == f"ssh://root@127.0.0.1:{borg_server.port}/./drkit/databases"
     assert host_keys.known_host_keys(vault.url, vault.ssh)
     (password,) = api.project.passwords.values()
     for text in (output, *(path.read_text() for path in directory.iterdir())):
@@ -95,7 +101,7 @@ def test_init_sets_up_a_storage_box(
 @pytest.mark.parametrize("completed", range(4))
 def test_interrupted_setup_continues(api: HetznerStandIn, completed: int) -> None:
     """After any failed request there is one protected Storage Box, away from the cluster, with one sub-account."""
-    api.project.injected.faults = [RequestFault(".*", "POST", cut=True, after=True, passes=completed)]
+    api.project.injected.faults = [RequestFault(".*", "POST", disconnect=True, after=True, skip=completed)]
     with pytest.raises(ProviderFailed):
         create_storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")
     account = create_storage_box.create_account(connect(api.token), "backups", "k3s", "hel1")

@@ -33,13 +33,13 @@ def killed_after(calls: int) -> Iterator[list[str]]:
     requests: list[str] = []
     real = ClientBase.request
 
-    def request(self: ClientBase, method: str, url: str, **more: Any) -> dict[str, Any]:
-        answer = real(self, method, url, **more)
+    def request(self: ClientBase, method: str, url: str, **kwargs: Any) -> dict[str, Any]:
+        response = real(self, method, url, **kwargs)
         if method != "GET":
             requests.append(f"{method} {url}")
             if len(requests) == calls:
                 raise Killed
-        return answer
+        return response
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ClientBase, "request", request)
@@ -75,15 +75,15 @@ def replacing_old_servers(api: HetznerStandIn) -> DesiredResources:
     return requested_resources(create_old_cluster(api), replace=True)
 
 
-@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
+@pytest.mark.parametrize("make_desired", [beside_old_cluster, after_total_loss, replacing_old_servers])
 def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
-    wanting: Callable[[HetznerStandIn], DesiredResources],
+    make_desired: Callable[[HetznerStandIn], DesiredResources],
 ) -> None:
-    restored, destroyed, restore_calls, destroy_calls = run_uninterrupted(wanting)
+    restored, destroyed, restore_calls, destroy_calls = run_uninterrupted(make_desired)
     assert restore_calls > 10
     for number in range(1, max(restore_calls, destroy_calls) + 1):
         with serve_api(MemoryBackend(), TOKEN) as api:
-            desired = wanting(api)
+            desired = make_desired(api)
             if number <= restore_calls:
                 with killed_after(number), pytest.raises(Killed):
                     run_restore_steps(hetzner(api), desired)
@@ -96,12 +96,14 @@ def test_restore_and_destroy_can_be_rerun_after_a_kill_at_any_call(
                 assert project_state(api) == destroyed, f"destroy killed after call {number}"
 
 
-@pytest.mark.parametrize("wanting", [beside_old_cluster, after_total_loss, replacing_old_servers])
-def test_destroy_cleans_up_a_restore_killed_at_any_call(wanting: Callable[[HetznerStandIn], DesiredResources]) -> None:
-    _, _, calls, _ = run_uninterrupted(wanting)
+@pytest.mark.parametrize("make_desired", [beside_old_cluster, after_total_loss, replacing_old_servers])
+def test_destroy_cleans_up_a_restore_killed_at_any_call(
+    make_desired: Callable[[HetznerStandIn], DesiredResources],
+) -> None:
+    _, _, calls, _ = run_uninterrupted(make_desired)
     for number in range(1, calls + 1, 3):
         with serve_api(MemoryBackend(), TOKEN) as api:
-            desired = wanting(api)
+            desired = make_desired(api)
             before = _without_power(project_state(api))
             with killed_after(number), pytest.raises(Killed):
                 run_restore_steps(hetzner(api), desired)

@@ -27,8 +27,8 @@ def test_existing_resources_are_adopted(
     document = create_old_cluster(api)
     before = document["hetzner"]["load_balancers"][0]
     desired = requested_resources(document)
-    became = {resource.name: resource.outcome for resource in provider.ensure_shared_resources(desired)}
-    assert became == {
+    outcomes = {resource.name: resource.outcome for resource in provider.ensure_shared_resources(desired)}
+    assert outcomes == {
         "k3s-net": ADOPTED,
         "k3s-fw": ADOPTED,
         "k3s-spread": ADOPTED,
@@ -36,14 +36,14 @@ def test_existing_resources_are_adopted(
     }
     for server in desired.servers:
         provider.ensure_server(desired, server.name)
-    found = provider.ensure_load_balancer(desired)
-    assert found is not None
-    assert (found.addresses, found.outcome) == ((before["public_net"]["ipv4"]["ip"],), ADOPTED)
+    balancer = provider.ensure_load_balancer(desired)
+    assert balancer is not None
+    assert (balancer.addresses, balancer.outcome) == ((before["public_net"]["ipv4"]["ip"],), ADOPTED)
     assert len(api.project.resources["load_balancers"]) == 1
     assert {spec.name for spec in machines.specs.values()} == {
         *old_cluster.NODES,
         "shop",
-        *(s.name for s in desired.servers),
+        *(server.name for server in desired.servers),
     }
 
 
@@ -173,7 +173,7 @@ def test_replace_moves_a_persistent_primary_ip_and_destroy_reverts_it(
 
 
 def test_volumes_are_detached_after_fencing_and_reattached_by_destroy(
-    api: HetznerStandIn, provider: HetznerProvider, heard: RecordingReporter
+    api: HetznerStandIn, provider: HetznerProvider, reporter: RecordingReporter
 ) -> None:
     create_old_cluster(api)
     project = api.project
@@ -184,7 +184,7 @@ def test_volumes_are_detached_after_fencing_and_reattached_by_destroy(
     desired = replace(requested_resources(old_cluster.topology(api)), volumes=(volume["id"],))
     provider.ensure_shared_resources(desired)
     assert volume["server"] == old["id"]
-    assert any("pvc-1 is attached to k3s-w1, which is not off" in note for note in heard.notes)
+    assert any("pvc-1 is attached to k3s-w1, which is not off" in note for note in reporter.notes)
     provider.fence(desired)
     assert (volume["server"], others["server"]) == (None, old["id"])
     provider.destroy(RESTORE)

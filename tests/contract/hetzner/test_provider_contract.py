@@ -19,7 +19,7 @@ class TestHetznerBesideTheOldCluster(ProviderSuite):
     """The old cluster's servers still exist."""
 
     @pytest.fixture
-    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+    def desired(self, api: HetznerStandIn) -> DesiredResources:
         return requested_resources(create_old_cluster(api))
 
     @pytest.fixture
@@ -31,7 +31,7 @@ class TestHetznerWithNothingLeft(ProviderSuite):
     """All resources of the old cluster are lost."""
 
     @pytest.fixture
-    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+    def desired(self, api: HetznerStandIn) -> DesiredResources:
         document = create_old_cluster(api, by_label=False)
         delete_resources(api, "servers", "load_balancers", "firewalls", "placement_groups", "networks")
         return requested_resources(document)
@@ -45,5 +45,5 @@ class TestHetznerReplacing(ProviderSuite):
     """The new servers take over the old servers' names."""
 
     @pytest.fixture
-    def wanted(self, api: HetznerStandIn) -> DesiredResources:
+    def desired(self, api: HetznerStandIn) -> DesiredResources:
         return requested_resources(create_old_cluster(api), replace=True)

@@ -112,12 +112,12 @@ def test_only_volumes_of_the_rehearsal_are_removed(api: HetznerStandIn, provider
         project.add("volumes", {"name": "by-hand"}, server=new)
         project.add("volumes", {"name": "living"}, server=servers["k3s-w1"])
         project.add("volumes", {"name": "salvaged", "labels": marks}, server=servers["k3s-w1"])
-    became = {
+    outcomes = {
         resource.name: resource.outcome
         for resource in reap_restores(CONFIG, provider, NOW)
         if resource.kind == "volume"
     }
-    assert became == {"used": REMOVED, "free": REMOVED, "by-hand": RETAINED, "salvaged": RETAINED}
+    assert outcomes == {"used": REMOVED, "free": REMOVED, "by-hand": RETAINED, "salvaged": RETAINED}
     with project.lock:
         assert {volume["name"]: volume["server"] for volume in project.resources["volumes"].values()} == {
             "by-hand": None,
@@ -205,8 +205,8 @@ def test_removed_rehearsal_causes_no_later_alert(
 ) -> None:
     restore_journal = machine.begin_rehearsal("new", datetime.now(UTC) - timedelta(minutes=1))
     assert machine.run_reap_job() == 0
-    known = journal.read_journal(restore_journal)
-    assert known is not None
-    assert known.destroyed
+    state = journal.read_journal(restore_journal)
+    assert state is not None
+    assert state.destroyed
     monkeypatch.setenv("PROJECT", "revoked")
     assert machine.run_reap_job() == 0

@@ -13,6 +13,7 @@ from hcloud.server_types import ServerType
 from hcloud.zones import ZoneRecord
 
 from drkit.lab.hetzner_api import http_server
+from drkit.lab.hetzner_api.error_responses import FailedAction, RequestFault
 from tests.contract.hetzner.restore_steps import TOKEN
 from tests.old_cluster import NODES, OTHER_KEY, client, create_old_cluster, not_none
 
@@ -21,27 +22,21 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
 
 
-def inject_errors(api: HetznerStandIn, **errors: Any) -> requests.Response:
-    """Inject errors over HTTP, as a lab user does."""
-    url = api.endpoint.removesuffix("/v1") + http_server.INJECTION_PATH
-    return requests.put(url, json=errors, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60)
-
-
 def assert_server_refused(api: HetznerStandIn, code: str, **body: Any) -> None:
     """Assert that creating a server fails with the error ``code``."""
     request = {"name": "s", "server_type": "cax11", "image": "debian-13", "location": "nbg1", **body}
-    with pytest.raises(hcloud.APIException) as caught:
+    with pytest.raises(hcloud.APIException) as excinfo:
         client(api).request("POST", "/servers", json=request)
-    assert caught.value.code == code
+    assert excinfo.value.code == code
 
 
 def test_every_response_identifies_the_stand_in(api: HetznerStandIn) -> None:
     refusal = requests.get(api.endpoint, timeout=60)
     root = requests.get(api.endpoint, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60)
     assert (refusal.status_code, root.status_code) == (401, 200)
-    for answer in (refusal, root):
-        assert answer.headers["Server"] == http_server.BANNER
-        assert answer.headers[http_server.HEADER] == "true"
+    for response in (refusal, root):
+        assert response.headers["Server"] == http_server.BANNER
+        assert response.headers[http_server.HEADER] == "true"
     assert "stand-in" in root.json()["stand_in"]
 
 
@@ -72,9 +67,9 @@ def test_lists_are_paginated(api: HetznerStandIn) -> None:
 def test_names_and_keys_are_unique(api: HetznerStandIn) -> None:
     create_old_cluster(api)
     assert_server_refused(api, "uniqueness_error", name="k3s-w1")
-    with pytest.raises(hcloud.APIException) as caught:
+    with pytest.raises(hcloud.APIException) as excinfo:
         client(api).ssh_keys.create("another", OTHER_KEY)
-    assert caught.value.code == "uniqueness_error"
+    assert excinfo.value.code == "uniqueness_error"
 
 
 @pytest.mark.parametrize(
@@ -144,17 +139,15 @@ def test_a_and_aaaa_records_of_one_name_are_both_published(api: HetznerStandIn, 
     assert machines.dns_records == {"www.example.org": ("192.0.2.1", "2001:db8::1")}
 
 
-def test_errors_can_be_injected_over_http(api: HetznerStandIn) -> None:
-    assert inject_errors(api, sold_out=[["cax11", "nbg1"]]).status_code == 200
+def test_injected_errors_reach_the_client(api: HetznerStandIn) -> None:
+    injected = api.project.injected
+    injected.sold_out = {("cax11", "nbg1")}
     assert_server_refused(api, "resource_unavailable")
-    assert inject_errors(api, sold_out=[], limits={"servers": 0}).status_code == 200
+    injected.sold_out, injected.limits = set(), {"servers": 0}
     assert_server_refused(api, "resource_limit_exceeded")
-    assert inject_errors(api, limits={}, failing=[{"command": "create_server", "code": "by_order"}]).status_code == 200
+    injected.limits, injected.failing = {}, [FailedAction("create_server", "injected")]
     created = client(api).servers.create("s", ServerType(name="cax11"), Image(name="debian-13"))
     with pytest.raises(hcloud.actions.ActionFailedException):
         created.action.wait_until_finished()
-    assert inject_errors(api, faults=[{"path": "/servers", "status": 403, "code": "maintenance"}]).status_code == 200
+    injected.faults = [RequestFault("/servers", status=403, code="maintenance")]
     assert_server_refused(api, "maintenance", name="t")
-    assert inject_errors(api, faults=[{"wrong": 1}]).status_code == 422
-    url = api.endpoint.removesuffix("/v1") + http_server.INJECTION_PATH
-    assert requests.put(url, json={}, timeout=60).status_code == 401

@@ -23,7 +23,7 @@ PASSWORD = "Long-enough-1"
 
 
 @pytest.fixture
-def box(api: HetznerStandIn) -> BoundStorageBox:
+def bound_box(api: HetznerStandIn) -> BoundStorageBox:
     """Create a Storage Box through the library."""
     client = hcloud.Client(api.token, api.endpoint, api_endpoint_hetzner=api.endpoint)
     created = client.storage_boxes.create(
@@ -33,39 +33,41 @@ def box(api: HetznerStandIn) -> BoundStorageBox:
     return created.storage_box
 
 
-def test_write_token_lifts_delete_protection(api: HetznerStandIn, box: BoundStorageBox) -> None:
+def test_write_token_lifts_delete_protection(api: HetznerStandIn, bound_box: BoundStorageBox) -> None:
     """Delete protection stops a mistake, but not the holder of a write token."""
-    box.change_protection(delete=True)
+    bound_box.change_protection(delete=True)
     with pytest.raises(hcloud.APIException, match="protected"):
-        box.delete()
+        bound_box.delete()
     with pytest.raises(hcloud.APIException, match="forbidden"):
-        hcloud.Client(api.read_only_token, api_endpoint_hetzner=api.endpoint).storage_boxes.delete(box)
-    box.change_protection(delete=False)
-    box.delete()
+        hcloud.Client(api.read_only_token, api_endpoint_hetzner=api.endpoint).storage_boxes.delete(bound_box)
+    bound_box.change_protection(delete=False)
+    bound_box.delete()
     assert not api.project.resources["storage_boxes"]
 
 
-def test_snapshots_are_limited(box: BoundStorageBox) -> None:
+def test_snapshots_are_limited(bound_box: BoundStorageBox) -> None:
     """A BX11 holds ten manual snapshots, and a plan of at most ten."""
     for _ in range(10):
-        box.create_snapshot()
+        bound_box.create_snapshot()
     with pytest.raises(hcloud.APIException, match="limit"):
-        box.create_snapshot()
-    box.get_snapshot_all()[0].delete()
-    box.create_snapshot()
+        bound_box.create_snapshot()
+    bound_box.get_snapshot_all()[0].delete()
+    bound_box.create_snapshot()
     with pytest.raises(hcloud.APIException, match="max_snapshots"):
-        box.enable_snapshot_plan(StorageBoxSnapshotPlan(11, 5, 0))
-    box.enable_snapshot_plan(StorageBoxSnapshotPlan(10, 5, 0))
-    box.reload()
-    assert box.snapshot_plan is not None
+        bound_box.enable_snapshot_plan(StorageBoxSnapshotPlan(11, 5, 0))
+    bound_box.enable_snapshot_plan(StorageBoxSnapshotPlan(10, 5, 0))
+    bound_box.reload()
+    assert bound_box.snapshot_plan is not None
 
 
-def test_subaccount_has_its_own_host(box: BoundStorageBox) -> None:
+def test_subaccount_has_its_own_host(bound_box: BoundStorageBox) -> None:
     """A sub-account needs a strong password, and gets a user and host name of its own."""
     with pytest.raises(hcloud.APIException, match="password"):
-        box.create_subaccount(home_directory="k3s", password=PASSWORD.lower())
-    box.create_subaccount(home_directory="k3s", password=PASSWORD)
-    assert [account.server for account in box.get_subaccount_all()] == [f"{box.username}-sub1.your-storagebox.de"]
+        bound_box.create_subaccount(home_directory="k3s", password=PASSWORD.lower())
+    bound_box.create_subaccount(home_directory="k3s", password=PASSWORD)
+    assert [account.server for account in bound_box.get_subaccount_all()] == [
+        f"{bound_box.username}-sub1.your-storagebox.de"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -86,5 +88,5 @@ def test_storage_box_of_a_vault(
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     add_storage_box(api.project, "first", username="u1")
     add_storage_box(api.project, "second", username="u12")
-    found = storage_box.find_storage_box(storage_box.connect(api.read_only_token), url)
-    assert (found.name if found else None) == name
+    details = storage_box.find_storage_box(storage_box.connect(api.read_only_token), url)
+    assert (details.name if details else None) == name

@@ -31,14 +31,14 @@ class Cluster:
         return (self.server, *self.agents)
 
 
-def container(name: str, **more: object) -> dict[str, Any]:
+def container(name: str, **overrides: object) -> dict[str, Any]:
     """Return the spec of a probe container that responds with ``name``."""
     return {
         "name": "probe",
         "image": PROBE,
         "imagePullPolicy": "Never",
         "env": [{"name": "NAME", "value": name}],
-        **more,
+        **overrides,
     }
 
 
@@ -76,5 +76,5 @@ def all_services_reachable(server: Node) -> bool:
 
 def heartbeat(server: Node, name: str) -> str:
     """Return when a node last renewed its lease, or an empty string if unknown."""
-    found = server.kubectl("get", "lease", "--namespace=kube-node-lease", name, "--output=jsonpath={.spec.renewTime}")
-    return found.output if found.good else ""
+    result = server.kubectl("get", "lease", "--namespace=kube-node-lease", name, "--output=jsonpath={.spec.renewTime}")
+    return result.output if result.succeeded else ""

@@ -15,14 +15,12 @@ from drkit.lab.image_build import ensure_base
 from drkit.lab.k3s import standin_build
 from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit.lab.k3s.standin_build import GoModule
-from tests.contract.k3s import machines as suite
+from tests.contract.k3s.machines import PROBE, Machines, network
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from docker import DockerClient
-
-    from tests.contract.k3s.machines import Machines
 
 
 @pytest.fixture(scope="session")
@@ -31,8 +29,8 @@ def machines(
 ) -> Iterator[Machines]:
     """Build the node and probe images, and yield a machine factory with an empty network."""
     reporter = PlainReporter()
-    named = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
-    k3s = load_custom_k3s(*(Path(name) if name else None for name in named))
+    paths = [os.environ.get(variable) for variable in (BINARY_VARIABLE, IMAGES_VARIABLE)]
+    k3s = load_custom_k3s(*(Path(name) if name else None for name in paths))
     directory = Path(__file__).parent
     # The tests in shared/ run on etcd, and do not wait for kine to be compiled.
     kine = any(item.path.parent == directory for item in request.session.items)
@@ -41,7 +39,7 @@ def machines(
     program = standin_build.compile_module(probe, reporter.note, lambda: ensure_base(docker_engine, reporter))["probe"]
     archive = tmp_path_factory.mktemp("probe") / "probe.tar"
     image_recipes.write_image_archive(
-        image_recipes.StaticImage(suite.PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine()
+        image_recipes.StaticImage(PROBE, (("/probe", program),), ("/probe",)), archive, platform.machine()
     )
-    with suite.network(docker_engine) as subnet:
-        yield suite.Machines(docker_engine, subnet, image, image_build.k3s_capabilities(k3s), archive)
+    with network(docker_engine) as subnet:
+        yield Machines(docker_engine, subnet, image, image_build.k3s_capabilities(k3s), archive)

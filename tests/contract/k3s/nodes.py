@@ -20,16 +20,16 @@ _SECONDS = 240.0
 
 def docker(*arguments: str, stdin: bytes | None = None, check: bool = True) -> str:
     """Run docker and return its output."""
-    done = subprocess.run(["docker", *arguments], input=stdin, capture_output=True, check=False)
-    assert not check or done.returncode == 0, done.stderr.decode()
-    return done.stdout.decode().strip()
+    result = subprocess.run(["docker", *arguments], input=stdin, capture_output=True, check=False)
+    assert not check or result.returncode == 0, result.stderr.decode()
+    return result.stdout.decode().strip()
 
 
 def until(condition: Callable[[], object], seconds: float = _SECONDS, what: str = "the condition") -> None:
     """Wait until ``condition`` is true, or fail after ``seconds``."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, f"{what} did not come true within {seconds:.0f} s"
+        assert time.monotonic() < deadline, f"timed out after {seconds:.0f} s waiting for {what}"
         time.sleep(0.5)
 
 
@@ -41,7 +41,7 @@ class Result:
     output: str
 
     @property
-    def good(self) -> bool:
+    def succeeded(self) -> bool:
         return self.status == 0
 
 
@@ -54,19 +54,19 @@ class Node:
     address: str
 
     def run(self, *argv: str, stdin: str = "") -> Result:
-        done = subprocess.run(
+        result = subprocess.run(
             ["docker", "exec", "--interactive", self.container, *argv],
             input=stdin.encode(),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             check=False,
         )
-        return Result(done.returncode, done.stdout.decode(errors="replace"))
+        return Result(result.returncode, result.stdout.decode(errors="replace"))
 
     def ok(self, *argv: str, stdin: str = "") -> str:
         """Run a command that must succeed, and return its output."""
         result = self.run(*argv, stdin=stdin)
-        assert result.good, f"{' '.join(argv)} on {self.name}: {result.output[-2000:]}"
+        assert result.succeeded, f"{' '.join(argv)} on {self.name}: {result.output[-2000:]}"
         return result.output.strip()
 
     def sh(self, script: str) -> str:
@@ -78,9 +78,9 @@ class Node:
 
     def configure(self, **settings: object) -> None:
         """Write k3s's configuration; underscores stand for hyphens."""
-        named = {name.replace("_", "-"): value for name, value in settings.items()}
+        config = {name.replace("_", "-"): value for name, value in settings.items()}
         # JSON is YAML.
-        self.write(CONFIG, json.dumps({"node-ip": self.address, **named}, indent=1))
+        self.write(CONFIG, json.dumps({"node-ip": self.address, **config}, indent=1))
 
     def start(self, unit: str = "k3s") -> None:
         """Enable and start k3s without waiting."""
@@ -99,9 +99,9 @@ class Node:
     def get(self, *arguments: str) -> dict[str, Any]:
         """Return the parsed output of ``kubectl get``, which must succeed."""
         result = self.kubectl("get", *arguments, "--output=json")
-        assert result.good, result.output
-        found: dict[str, Any] = json.loads(result.output)
-        return found
+        assert result.succeeded, result.output
+        document: dict[str, Any] = json.loads(result.output)
+        return document
 
     def apply(self, *objects: dict[str, Any]) -> None:
         listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
@@ -110,7 +110,7 @@ class Node:
     def ready_nodes(self) -> set[str]:
         """Return the names of the ready nodes, or an empty set while the API is down."""
         result = self.kubectl("get", "nodes", "--output=json")
-        if not result.good:
+        if not result.succeeded:
             return set()
         return {
             node["metadata"]["name"]
@@ -121,7 +121,7 @@ class Node:
 
     def save_snapshot(self, *options: str) -> None:
         """Take an etcd snapshot; k3s refuses while it takes a scheduled one."""
-        until(lambda: self.run("k3s", "etcd-snapshot", "save", *options).good, 60.0, "a snapshot")
+        until(lambda: self.run("k3s", "etcd-snapshot", "save", *options).succeeded, 60.0, "a snapshot")
 
     def uninstall(self) -> None:
         """Remove the k3s command and its units, as on a new server."""

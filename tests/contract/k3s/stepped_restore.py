@@ -183,8 +183,8 @@ class SteppedRestore:
 
     @cached_property
     def _entries(self) -> dict[str, SourceEntry]:
-        found = json.loads((self._vault.directory / "descriptor.json").read_text())
-        return {name: SourceEntry(**entry) for name, entry in found.items()}
+        document = json.loads((self._vault.directory / "descriptor.json").read_text())
+        return {name: SourceEntry(**entry) for name, entry in document.items()}
 
     @cached_property
     def archive(self) -> DatastoreArchive:
@@ -203,14 +203,14 @@ class SteppedRestore:
     def rebuild(self) -> RebuildSettings:
         """The values that all machines share."""
         topology = json.loads((self._vault.directory / self._entries["topology"].archive).read_text())
-        olds = {}
+        old_nodes = {}
         for name in self.machines:
             with self._vault.open(self._entries[f"server-files/{name}"].archive) as reader:
-                olds[name] = find_old_node(topology, name, read_node_files(reader))
-        servers = [olds[name] for name, replacement in self.replacements.items() if replacement.role == "server"]
+                old_nodes[name] = find_old_node(topology, name, read_node_files(reader))
+        servers = [old_nodes[name] for name, replacement in self.replacements.items() if replacement.role == "server"]
         details = self.archive.source.details
         token = self.fresh_token or find_cluster_token(servers, details["bootstrap"])
-        pairs = tuple((olds[name], replacement) for name, replacement in self.replacements.items())
+        pairs = tuple((old_nodes[name], replacement) for name, replacement in self.replacements.items())
         return RebuildSettings(
             pairs,
             etcd=details["datastore"] == "embedded-etcd",
@@ -240,7 +240,7 @@ class SteppedRestore:
     def others(self) -> list[NewNode]:
         """The joining machines, servers first."""
         joining = [replacement for replacement in self.replacements.values() if replacement.join]
-        return sorted(joining, key=lambda each: each.role != "server")
+        return sorted(joining, key=lambda replacement: replacement.role != "server")
 
     @property
     def steps(self) -> list[str]:
@@ -253,16 +253,18 @@ class SteppedRestore:
 
     def run(self, step: str) -> None:
         verb, _, name = step.partition(" ")
-        chosen = next(
+        replacement = next(
             (replacement for replacement in self.replacements.values() if replacement.name == name), self.first
         )
-        with Login(Path(self.login)).host(chosen.name, chosen.internal[0]) as host:
-            _STEPS[verb](self, chosen, host)
+        with Login(Path(self.login)).host(replacement.name, replacement.internal[0]) as host:
+            _STEPS[verb](self, replacement, host)
 
     def access(self, host: Host) -> Any:
         """Connect to the API of the restored cluster."""
-        found = self.files[self.first.name]
-        return connect(install_k3s.read_admin_access(host, found.kubeconfig, f"https://{self.first.internal[0]}:6443"))
+        server_files = self.files[self.first.name]
+        return connect(
+            install_k3s.read_admin_access(host, server_files.kubeconfig, f"https://{self.first.internal[0]}:6443")
+        )
 
     def load(self, host: Host) -> None:
         """Restore the datastore."""
@@ -283,8 +285,8 @@ class SteppedRestore:
         cluster_api.wait_for_nodes(
             api, [replacement.name for replacement in self.replacements.values()], _READY_SECONDS
         )
-        for name, found in self.files.items():
-            cluster_api.set_labels(api, name, found.labels)
+        for name, node_files in self.files.items():
+            cluster_api.set_labels(api, name, node_files.labels)
 
     def release(self, host: Host) -> None:
         """Resume the suspended workloads and manifests."""
@@ -303,15 +305,17 @@ class SteppedRestore:
 
 _STEPS: dict[str, Callable[[SteppedRestore, NewNode, Host], object]] = {
     "mark": lambda work, _, host: install_k3s.write_marker(host, work.restore),
-    "k3s": lambda work, chosen, host: install_k3s.ensure_k3s(host, chosen.role, work.version, work.installation),
-    "files": lambda work, chosen, host: install_k3s.write_node_files(host, work.files[chosen.name]),
+    "k3s": lambda work, replacement, host: install_k3s.ensure_k3s(
+        host, replacement.role, work.version, work.installation
+    ),
+    "files": lambda work, replacement, host: install_k3s.write_node_files(host, work.files[replacement.name]),
     "datastore": lambda work, _, host: work.load(host),
-    "first-start": lambda work, chosen, host: start_api_only(host, work.files[chosen.name].settings),
+    "first-start": lambda work, replacement, host: start_api_only(host, work.files[replacement.name].settings),
     "remove-stale-objects": lambda work, _, host: cluster_api.remove_stale_objects(
         work.access(host), work.cleanup_request
     ),
-    "start": lambda work, chosen, host: start_all_components(host, work.files[chosen.name].settings),
-    "join": lambda _, chosen, host: install_k3s.enable_k3s(host, chosen.role),
+    "start": lambda work, replacement, host: start_all_components(host, work.files[replacement.name].settings),
+    "join": lambda _, replacement, host: install_k3s.enable_k3s(host, replacement.role),
     "ready": lambda work, _, host: work.ready(host),
     "resume-workloads": lambda work, _, host: work.release(host),
 }

@@ -130,7 +130,7 @@ def test_cluster_is_restored_despite_a_kill_in_every_step(machines: Machines, lo
     server.write("/var/lib/rancher/k3s/server/manifests/mine.yaml", json.dumps(config_map("from-file")))
     server.apply(*workload())
     until(lambda: [count_ready_pods(server, app) for app in ("with-database", "static", "with-disk")] == [2, 1, 1])
-    until(lambda: server.kubectl("get", "configmap/from-file").good, what="the deployed manifest")
+    until(lambda: server.kubectl("get", "configmap/from-file").succeeded, what="the deployed manifest")
     # The Job never finishes, so the snapshot captures it while it runs.
     until(lambda: count_ready_pods(server, "nightly"), what="the CronJob's first run")
     (tmp_path / "backup").mkdir()
@@ -159,7 +159,7 @@ def assert_suspended(first: Node) -> None:
     """Assert that database clients and Jobs are suspended while other workloads run."""
     until(
         lambda: [count_ready_pods(first, app) for app in ("static", "with-disk")] == [1, 1],
-        what="what uses no database",
+        what="the workloads without a database",
     )
     users = [pod for pod in first.get("pods")["items"] if pod["metadata"]["name"].startswith(("with-", "nightly"))]
     assert [pod["metadata"] for pod in users if "with-disk" not in pod["metadata"]["name"]] == []
@@ -176,10 +176,10 @@ def assert_resumed(first: Node) -> None:
     assert (labels["tier"], labels["disk"], labels["node-role.kubernetes.io/worker"]) == ("worker", "fast", "true")
     assert {"key": "kept", "value": "yes", "effect": "PreferNoSchedule"} in nodes["new2"]["spec"]["taints"]
     assert nodes["new1"]["spec"]["taints"][0]["key"] == "node-role.kubernetes.io/control-plane"
-    found = first.kubectl("get", "--all-namespaces", "deployments,cronjobs", "--output=json").output
-    assert "drkit.dev/suspended" not in found
+    output = first.kubectl("get", "--all-namespaces", "deployments,cronjobs", "--output=json").output
+    assert "drkit.dev/suspended" not in output
     directory = "/var/lib/rancher/k3s/server/manifests"
-    assert not first.run("sh", "-c", f"ls {directory}/*.skip /etc/rancher/k3s/config.yaml.d/zzzzzzzz*").good
+    assert not first.run("sh", "-c", f"ls {directory}/*.skip /etc/rancher/k3s/config.yaml.d/zzzzzzzz*").succeeded
     assert first.sh("cat /var/lib/rancher/k3s/server/token").endswith(f"::server:{SECRET}")
     # k3s watches the manifest again and deploys changes.
     first.write(f"{directory}/mine.yaml", json.dumps({**config_map("from-file"), "data": {"changed": "yes"}}))
@@ -206,17 +206,19 @@ def test_three_servers_are_restored_with_quorum(machines: Machines, login: Login
     work = plan_restore(tmp_path, ordered, new, 3)
     for step in work.steps:
         work.run(step)
-    assert new[0].kubectl("get", "configmap/kept").good
+    assert new[0].kubectl("get", "configmap/kept").succeeded
     # With three voting members, the cluster survives the loss of one.
-    until(lambda: count_voting_members(new[0]) == 3, what="three members that vote")
+    until(lambda: count_voting_members(new[0]) == 3, what="three voting members")
     new[0].power_off()
-    until(lambda: new[1].kubectl("create", "configmap", "without-the-first").good, what="a write without the first")
+    until(
+        lambda: new[1].kubectl("create", "configmap", "without-the-first").succeeded, what="a write without the first"
+    )
     machines.remove(*old, *new)
 
 
 def count_voting_members(server: Node) -> int:
-    found = json.loads(server.ok("k3s", "etcdctl", "member", "list", "--write-out=json"))["members"]
-    return sum(not member.get("isLearner") for member in found)
+    members = json.loads(server.ok("k3s", "etcdctl", "member", "list", "--write-out=json"))["members"]
+    return sum(not member.get("isLearner") for member in members)
 
 
 def test_sqlite_is_restored_despite_a_kill_in_every_step(machines: Machines, login: Login, tmp_path: Path) -> None:
@@ -251,7 +253,7 @@ def assert_used_machine_is_refused(work: SteppedRestore, login: Login, alive: No
         alive.ok("rm", install_k3s.MARKER_PATH)
         with pytest.raises(TargetNotEmpty, match="k3s has run on this machine before"):
             install_k3s.write_marker(host, "restore-2")
-        assert not alive.run("test", "-e", install_k3s.MARKER_PATH).good
+        assert not alive.run("test", "-e", install_k3s.MARKER_PATH).succeeded
 
 
 def test_external_postgresql_is_restored_despite_interruptions(
@@ -281,7 +283,7 @@ def test_external_postgresql_is_restored_despite_interruptions(
             run_and_kill(file, step, seconds)
         for _ in range(2):
             work.run(step)
-    assert new.kubectl("get", "configmap/kept").good
+    assert new.kubectl("get", "configmap/kept").succeeded
     assert {item["metadata"]["name"] for item in new.get("nodes")["items"]} == {"new1"}
     with login.host(new.name, new.address) as host:
         new.ok("rm", DONE_STAMP, STARTED_STAMP)
@@ -303,16 +305,16 @@ def test_wrong_token_is_refused_and_restore_can_be_retried(machines: Machines, l
     work = plan_restore(tmp_path, [old], [new], 1)
     for step in ("mark new1", "k3s new1"):
         work.run(step)
-    found = work.files["new1"]
+    server_files = work.files["new1"]
     with login.host(new.name, new.address) as host:
-        install_k3s.write_node_files(host, found)
-        began = time.monotonic()
+        install_k3s.write_node_files(host, server_files)
+        started = time.monotonic()
         with pytest.raises(WrongKey, match="the token does not decrypt the snapshot"):
-            restore_etcd(host, found.settings, work.archive, work.restore, token="another-token")
-        assert time.monotonic() - began < 120
+            restore_etcd(host, server_files.settings, work.archive, work.restore, token="another-token")
+        assert time.monotonic() - started < 120
         assert host.read(DONE_STAMP) is None
-        assert new.run("test", "-e", snapshot_path(found.settings)).good
+        assert new.run("test", "-e", snapshot_path(server_files.settings)).succeeded
     for step in work.steps[2:]:
         work.run(step)
-    assert new.kubectl("get", "configmap/kept").good
+    assert new.kubectl("get", "configmap/kept").succeeded
     machines.remove(old, new)

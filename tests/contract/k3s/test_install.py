@@ -39,7 +39,7 @@ class Server:
 
 
 @pytest.fixture(scope="module")
-def mirrored(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def shared_machine(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """Boot the machine that the tests share."""
     login = Login(tmp_path_factory.mktemp("install"))
     (node,) = machines.add("empty")
@@ -53,39 +53,44 @@ def mirrored(machines: Machines, tmp_path_factory: pytest.TempPathFactory) -> It
         " && cp -r /srv/good /srv/damaged && truncate -s 9 /srv/damaged/*/k3s*"
         " && systemd-run python3 -m http.server --bind 127.0.0.1 --directory /srv 8000"
     )
-    until(lambda: node.run("curl", "-sf", URL).good, what="the mirror")
+    until(lambda: node.run("curl", "-sf", URL).succeeded, what="the mirror")
     with login.host(node.name, node.address) as host:
         yield Server(node, host, version, login.directory / "k3s")
     machines.remove(node)
 
 
 @pytest.fixture
-def empty(mirrored: Server) -> Server:
+def clean_machine(shared_machine: Server) -> Server:
     """Return the machine with k3s uninstalled."""
-    mirrored.node.uninstall()
-    return mirrored
+    shared_machine.node.uninstall()
+    return shared_machine
 
 
-def test_k3s_is_installed_from_a_mirror(empty: Server) -> None:
+def test_k3s_is_installed_from_a_mirror(clean_machine: Server) -> None:
     """k3s is neither enabled nor started, and a second call downloads nothing."""
     for installer in ("install.sh", "missing"):
         source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/good/")
-        install_k3s.ensure_k3s(empty.host, "server", empty.version, source)
-    assert empty.version in empty.node.ok("k3s", "--version")
-    assert empty.node.sh("systemctl is-enabled k3s; systemctl is-active k3s; true") == "disabled\ninactive"
+        install_k3s.ensure_k3s(clean_machine.host, "server", clean_machine.version, source)
+    assert clean_machine.version in clean_machine.node.ok("k3s", "--version")
+    assert clean_machine.node.sh("systemctl is-enabled k3s; systemctl is-active k3s; true") == "disabled\ninactive"
 
 
-def test_the_users_own_files_are_uploaded(empty: Server, tmp_path: Path) -> None:
+def test_the_users_own_files_are_uploaded(clean_machine: Server, tmp_path: Path) -> None:
     """A binary that does not run is reported, and the next attempt replaces it."""
     foreign = tmp_path / "foreign"
     foreign.write_bytes(b"\x7fELF" + bytes(60))
     with pytest.raises(PreflightFailed, match="Exec format error"):
-        install_k3s.ensure_k3s(empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=foreign))
+        install_k3s.ensure_k3s(
+            clean_machine.host, "agent", clean_machine.version, K3sInstallation(installer=INSTALLER, binary=foreign)
+        )
     install_k3s.ensure_k3s(
-        empty.host, "agent", empty.version, K3sInstallation(installer=INSTALLER, binary=empty.binary)
+        clean_machine.host,
+        "agent",
+        clean_machine.version,
+        K3sInstallation(installer=INSTALLER, binary=clean_machine.binary),
     )
-    assert empty.version in empty.node.ok("k3s", "--version")
-    assert empty.node.run("systemctl", "cat", "k3s-agent").good
+    assert clean_machine.version in clean_machine.node.ok("k3s", "--version")
+    assert clean_machine.node.run("systemctl", "cat", "k3s-agent").succeeded
 
 
 @pytest.mark.parametrize(
@@ -96,8 +101,10 @@ def test_the_users_own_files_are_uploaded(empty: Server, tmp_path: Path) -> None
         ("install.sh", "damaged", "sha256 does not match"),
     ],
 )
-def test_a_failed_installation_gives_the_reason(empty: Server, installer: str, mirror: str, reason: str) -> None:
+def test_a_failed_installation_gives_the_reason(
+    clean_machine: Server, installer: str, mirror: str, reason: str
+) -> None:
     """The message shows which download failed."""
     source = K3sInstallation(installer=f"{URL}/{installer}", mirror=f"{URL}/{mirror}")
     with pytest.raises(PreflightFailed, match=reason):
-        install_k3s.ensure_k3s(empty.host, "server", empty.version, source)
+        install_k3s.ensure_k3s(clean_machine.host, "server", clean_machine.version, source)

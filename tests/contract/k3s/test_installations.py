@@ -41,7 +41,7 @@ def install(row: Installation, server: Node, agent: Node) -> str:
         for path, text in row.files(host).items():
             node.write(path, text)
         node.start(unit)
-        until(lambda: server.run("test", "-s", TOKEN).good, what="the server's token")
+        until(lambda: server.run("test", "-s", TOKEN).succeeded, what="the server's token")
         token = server.ok("cat", TOKEN)
     until(lambda: server.ready_nodes() == {server.name, agent.name}, what="the cluster")
     return token
@@ -69,6 +69,6 @@ def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Pa
             work.run(step)
         new[0].apply(DAEMON_SET)
         until(lambda: count_ready_pods(new[0], "everywhere") == 2, what="a pod on each node")
-        assert (new[0].ok("cat", TOKEN) == token) == new[0].kubectl("get", "secret/old").good == (not fresh)
+        assert (new[0].ok("cat", TOKEN) == token) == new[0].kubectl("get", "secret/old").succeeded == (not fresh)
     finally:
         machines.remove(*nodes)

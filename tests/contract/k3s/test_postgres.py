@@ -37,7 +37,7 @@ def database(machines: Machines, docker_engine: DockerClient) -> str:
 
 
 @pytest.fixture(scope="module")
-def pair(machines: Machines, database: str) -> Iterator[list[Node]]:
+def servers(machines: Machines, database: str) -> Iterator[list[Node]]:
     """Configure two servers for the database, and start only the first."""
     nodes = machines.add("srv1", "srv2")
     for node in nodes:
@@ -54,25 +54,25 @@ def psql(server: Node, database: str, statement: str) -> str:
     return server.ok("psql", "-XqtA", database, "-c", statement)
 
 
-def test_the_state_is_in_the_database(pair: list[Node], database: str) -> None:
+def test_the_state_is_in_the_database(servers: list[Node], database: str) -> None:
     """Objects and the cluster's identity are rows of the table ``kine``; the server has neither etcd nor SQLite."""
-    server = pair[0]
+    server = servers[0]
     assert psql(server, database, "select count(*) from kine where name = '/registry/configmaps/default/kept'") == "1"
     assert psql(server, database, "select count(distinct name) from kine where name like '/bootstrap/%'") == "1"
-    assert not server.run("test", "-e", f"{DATABASE}/state.db").good
-    assert not server.run("test", "-e", f"{DATABASE}/etcd").good
+    assert not server.run("test", "-e", f"{DATABASE}/state.db").succeeded
+    assert not server.run("test", "-e", f"{DATABASE}/etcd").succeeded
     assert "node-role.kubernetes.io/etcd" not in server.get("node", "srv1")["metadata"]["labels"]
 
 
-def test_etcd_snapshot_is_refused(pair: list[Node]) -> None:
-    refused = pair[0].run("k3s", "etcd-snapshot", "save")
-    assert not refused.good
+def test_etcd_snapshot_is_refused(servers: list[Node]) -> None:
+    refused = servers[0].run("k3s", "etcd-snapshot", "save")
+    assert not refused.succeeded
     assert "etcd datastore disabled" in refused.output
 
 
-def test_server_does_not_start_with_a_wrong_token(pair: list[Node], database: str) -> None:
+def test_server_does_not_start_with_a_wrong_token(servers: list[Node], database: str) -> None:
     """The bootstrap data in the database is encrypted with the token."""
-    second = pair[1]
+    second = servers[1]
     second.configure(datastore_endpoint=database, token="another-token")
     second.start()
     until(lambda: "bootstrap data already found and encrypted with different token" in second.log(), what="the refusal")
@@ -80,14 +80,16 @@ def test_server_does_not_start_with_a_wrong_token(pair: list[Node], database: st
     second.configure(datastore_endpoint=database, token=SECRET)
 
 
-def test_objects_and_ca_survive_restart_and_replacement_of_the_server(pair: list[Node]) -> None:
-    first, second = pair
+def test_objects_and_ca_survive_restart_and_replacement_of_the_server(servers: list[Node]) -> None:
+    first, second = servers
     first.stop()
     first.start()
-    until(lambda: first.kubectl("get", "configmap/kept").good, what="the server's return")
+    until(lambda: first.kubectl("get", "configmap/kept").succeeded, what="the server to restart")
     authority = first.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt")
     first.power_off()
     second.start()
-    until(lambda: second.kubectl("get", "configmap/kept").good, what="the second server with the first one's objects")
+    until(
+        lambda: second.kubectl("get", "configmap/kept").succeeded, what="the second server with the first one's objects"
+    )
     assert second.sh("sha256sum < /var/lib/rancher/k3s/server/tls/server-ca.crt") == authority
     until(lambda: "srv2" in second.ready_nodes(), what="the second server's node")

@@ -55,17 +55,17 @@ def wait_all_ready(servers: list[Node]) -> None:
 
 
 def etcd_nodes(server: Node) -> set[str]:
-    found = server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")
-    return {item["metadata"]["name"] for item in found["items"]}
+    listing = server.get("nodes", "--selector=node-role.kubernetes.io/etcd=true")
+    return {item["metadata"]["name"] for item in listing["items"]}
 
 
 def write_marker(server: Node, name: str) -> bool:
     """Create a ConfigMap and return whether the write was acknowledged."""
-    return server.kubectl("create", "configmap", name).good
+    return server.kubectl("create", "configmap", name).succeeded
 
 
 def has_marker(server: Node, name: str) -> bool:
-    return server.kubectl("get", f"configmap/{name}").good
+    return server.kubectl("get", f"configmap/{name}").succeeded
 
 
 def test_writes_continue_with_one_server_down(servers: list[Node]) -> None:
@@ -75,13 +75,13 @@ def test_writes_continue_with_one_server_down(servers: list[Node]) -> None:
     until(lambda: write_marker(first, "while-one-is-off"), what="a write with one server off")
     until(lambda: write_marker(second, "by-the-second"), what="a write through the second server")
     power_on(third)
-    until(lambda: has_marker(third, "by-the-second"), what="the third server's catching up")
+    until(lambda: has_marker(third, "by-the-second"), what="the third server to catch up")
     wait_all_ready(servers)
 
 
 def test_nodes_can_restart_while_the_server_they_joined_is_down(members: list[Node]) -> None:
     first, second, third, agent = members
-    until(lambda: second.address in agent.sh(KNOWN_SERVERS), what="the agent's knowing of the other servers")
+    until(lambda: second.address in agent.sh(KNOWN_SERVERS), what="the agent to discover the other servers")
     first.power_off()
     until(lambda: write_marker(second, "without-the-first"), what="a write without the first server")
     agent.ok("systemctl", "restart", "--no-block", "k3s-agent")
@@ -90,7 +90,7 @@ def test_nodes_can_restart_while_the_server_they_joined_is_down(members: list[No
     until(lambda: heartbeat(second, AGENT) > before, what="the agent's heartbeat without the first server")
     until(lambda: has_marker(third, "without-the-first"), what="a restart without the first server")
     power_on(first)
-    until(lambda: has_marker(first, "without-the-first"), what="the first server's catching up")
+    until(lambda: has_marker(first, "without-the-first"), what="the first server to catch up")
     wait_all_ready(members[:3])
 
 
@@ -101,8 +101,8 @@ def test_servers_rejoin_after_a_reset_only_with_an_empty_database(servers: list[
     assert write_marker(first, "after-the-snapshot")
     run_in_parallel(Node.stop, servers)
     snapshot = first.sh("ls /var/lib/rancher/k3s/server/db/snapshots/point-*")
-    done = first.ok("k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}")
-    assert "Managed etcd cluster membership has been reset" in done
+    result = first.ok("k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}")
+    assert "Managed etcd cluster membership has been reset" in result
     first.start()
     until(lambda: has_marker(first, "in-the-snapshot"), what="the restored objects")
     assert not has_marker(first, "after-the-snapshot")
@@ -122,7 +122,7 @@ def test_reset_is_refused_while_a_server_url_is_set(servers: list[Node]) -> None
     second = servers[1]
     second.stop()
     refused = second.run("k3s", "server", "--cluster-reset")
-    assert not refused.good
+    assert not refused.succeeded
     assert "cannot perform cluster-reset while server URL is set" in refused.output
     second.start()
     wait_all_ready(servers)

@@ -24,7 +24,7 @@ _HEARTBEAT_SECONDS = 15.0
 
 
 @pytest.fixture(scope="module")
-def single(machines: Machines) -> Iterator[Node]:
+def server(machines: Machines) -> Iterator[Node]:
     """Run a server with the default datastore."""
     (server,) = machines.add("srv1")
     server.configure()
@@ -34,65 +34,65 @@ def single(machines: Machines) -> Iterator[Node]:
     machines.remove(server)
 
 
-def test_default_datastore_is_sqlite(single: Node) -> None:
-    assert single.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
-    assert not single.run("test", "-e", "/var/lib/rancher/k3s/server/db/etcd").good
-    assert "node-role.kubernetes.io/etcd" not in single.get("node", "srv1")["metadata"]["labels"]
+def test_default_datastore_is_sqlite(server: Node) -> None:
+    assert server.sh("head -c 15 /var/lib/rancher/k3s/server/db/state.db") == "SQLite format 3"
+    assert not server.run("test", "-e", "/var/lib/rancher/k3s/server/db/etcd").succeeded
+    assert "node-role.kubernetes.io/etcd" not in server.get("node", "srv1")["metadata"]["labels"]
 
 
-def test_etcd_snapshot_is_refused(single: Node) -> None:
-    refused = single.run("k3s", "etcd-snapshot", "save")
-    assert not refused.good
+def test_etcd_snapshot_is_refused(server: Node) -> None:
+    refused = server.run("k3s", "etcd-snapshot", "save")
+    assert not refused.succeeded
     assert "etcd datastore disabled" in refused.output
 
 
-def test_server_starts_only_with_its_original_token(single: Node) -> None:
-    single.ok("k3s", "kubectl", "create", "configmap", "kept")
-    single.stop()
-    single.configure(token="another-token")
-    single.start()
-    until(lambda: "bootstrap data already found and encrypted with different token" in single.log(), what="the refusal")
-    single.stop()
-    single.configure()
-    single.start()
-    until(lambda: single.kubectl("get", "configmap/kept").good, what="the server's return")
+def test_server_starts_only_with_its_original_token(server: Node) -> None:
+    server.ok("k3s", "kubectl", "create", "configmap", "kept")
+    server.stop()
+    server.configure(token="another-token")
+    server.start()
+    until(lambda: "bootstrap data already found and encrypted with different token" in server.log(), what="the refusal")
+    server.stop()
+    server.configure()
+    server.start()
+    until(lambda: server.kubectl("get", "configmap/kept").succeeded, what="the server to restart")
 
 
-def test_disabled_addon_is_removed_with_its_manifest(single: Node) -> None:
+def test_disabled_addon_is_removed_with_its_manifest(server: Node) -> None:
 
     def has(kind: str) -> bool:
-        return single.kubectl("get", "--namespace=kube-system", kind).good
+        return server.kubectl("get", "--namespace=kube-system", kind).succeeded
 
-    until(lambda: has("storageclass/local-path") and has("deployment/coredns"), what="the packaged parts")
-    single.stop()
-    single.configure(disable=["local-storage"])
-    single.start()
-    until(lambda: single.kubectl("get", "nodes").good and not has("storageclass/local-path"), what="the removal")
-    manifests = single.sh("ls /var/lib/rancher/k3s/server/manifests").split()
+    until(lambda: has("storageclass/local-path") and has("deployment/coredns"), what="the packaged components")
+    server.stop()
+    server.configure(disable=["local-storage"])
+    server.start()
+    until(lambda: server.kubectl("get", "nodes").succeeded and not has("storageclass/local-path"), what="the removal")
+    manifests = server.sh("ls /var/lib/rancher/k3s/server/manifests").split()
     assert "local-storage.yaml" not in manifests
     assert "coredns.yaml" in manifests
     assert has("deployment/coredns")
 
 
-def test_server_can_run_the_api_without_controllers_or_kubelet(single: Node) -> None:
-    single.stop()
-    single.configure(disable_scheduler=True, disable_controller_manager=True, disable_agent=True)
-    single.ok("systemctl", "start", "k3s")
-    before = heartbeat(single, "srv1")
+def test_server_can_run_the_api_without_controllers_or_kubelet(server: Node) -> None:
+    server.stop()
+    server.configure(disable_scheduler=True, disable_controller_manager=True, disable_agent=True)
+    server.ok("systemctl", "start", "k3s")
+    before = heartbeat(server, "srv1")
     template = {"metadata": {"labels": {"app": "later"}}, "spec": {"containers": [container("later")]}}
     spec = {"replicas": 1, "selector": {"matchLabels": {"app": "later"}}, "template": template}
-    single.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "later"}, "spec": spec})
-    single.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "alone"}, "spec": template["spec"]})
+    server.apply({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "later"}, "spec": spec})
+    server.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "alone"}, "spec": template["spec"]})
     # By then a kubelet would have renewed its lease, and a controller or scheduler would have acted.
-    until(lambda: k3s_uptime(single) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
-    assert heartbeat(single, "srv1") == before
-    assert not single.get("replicasets")["items"]
-    assert "nodeName" not in single.get("pod", "alone")["spec"]
-    single.stop()
-    single.configure()
-    single.start()
-    until(lambda: single.ready_nodes() == {"srv1"}, what="the node's return")
-    until(lambda: {"alone"} < pods_running(single), what="both pods")
+    until(lambda: k3s_uptime(server) > _HEARTBEAT_SECONDS, what="the time for a heartbeat")
+    assert heartbeat(server, "srv1") == before
+    assert not server.get("replicasets")["items"]
+    assert "nodeName" not in server.get("pod", "alone")["spec"]
+    server.stop()
+    server.configure()
+    server.start()
+    until(lambda: server.ready_nodes() == {"srv1"}, what="the node to become ready")
+    until(lambda: {"alone"} < pods_running(server), what="both pods")
 
 
 def k3s_uptime(server: Node) -> float:

@@ -47,9 +47,9 @@ def test_known_commands_work_in_home(account: LoopbackStorageBox, command: str) 
 @pytest.mark.parametrize("command", ["date", "test -f file", "echo a"])
 def test_unknown_commands_exit_with_8(account: LoopbackStorageBox, command: str) -> None:
     """There is no general shell."""
-    done = ssh(account.key, account.port, command)
-    assert done.returncode == 8
-    assert "Command not found." in done.stderr
+    result = ssh(account.key, account.port, command)
+    assert result.returncode == 8
+    assert "Command not found." in result.stderr
 
 
 def test_snapshots_are_read_only(account: LoopbackStorageBox) -> None:

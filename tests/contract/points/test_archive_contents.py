@@ -60,8 +60,8 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
 
 def changes(site: ClusterSite, old: Descriptor, new: Descriptor) -> list[tuple[Any, ...]]:
     """Return the differences that ``points diff`` finds inside the archives."""
-    found = diff_archives(old, new, {"cluster": site.vault})
-    return [(change.source, change.what, change.change, change.before, change.after) for change in found]
+    diff = diff_archives(old, new, {"cluster": site.vault})
+    return [(change.source, change.item, change.change, change.before, change.after) for change in diff]
 
 
 def replace(site: ClusterSite, list_path: str, name: str, obj: Object | None) -> None:
@@ -123,8 +123,8 @@ def test_deep_verification_opens_the_archives(site: ClusterSite) -> None:
     assert point.verified is not None
     assert point.verified.level == "restored"
     site.api.fail("/configmaps/hours", status=422, times=1)
-    (wrong,) = verify_deep(site)[1]
-    assert "refuses v1/configmaps shop/hours" in wrong
+    (problem,) = verify_deep(site)[1]
+    assert "refuses v1/configmaps shop/hours" in problem
 
 
 class Tomorrow(SystemClock):
@@ -160,8 +160,8 @@ def test_manifests_are_written_out_as_a_tree(site: ClusterSite, tmp_path: Path) 
     vaults = {"cluster": site.vault}
     trees = extract_sources(out, sealed.sources, vaults, PlainReporter())
     assert [path.name for path in trees] == ["manifests", "topology-topology.json"]
-    found = [path.relative_to(out) for path in out.rglob("*.yaml")]
-    assert any("hours" in path.name and "shop" in path.parts for path in found), found
+    paths = [path.relative_to(out) for path in out.rglob("*.yaml")]
+    assert any("hours" in path.name and "shop" in path.parts for path in paths), paths
     assert json.loads((out / "topology-topology.json").read_text())["nodes"][0]["name"] == "w1"
     assert {path.stat().st_mode & 0o077 for path in out.rglob("*")} == {0}
     with pytest.raises(TargetNotEmpty):

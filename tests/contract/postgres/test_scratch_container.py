@@ -37,8 +37,8 @@ def _server(major: int, image: str) -> AbstractContextManager[ScratchServer]:
 
 
 def _inspect(name: str) -> dict[str, Any]:
-    found: list[dict[str, Any]] = json.loads(docker("inspect", name).stdout)
-    return found[0]
+    containers: list[dict[str, Any]] = json.loads(docker("inspect", name).stdout)
+    return containers[0]
 
 
 def test_container_has_no_network_capabilities_password_or_logs(image: str, postgres: LabPostgres) -> None:
@@ -71,15 +71,15 @@ def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) ->
 
 
 @pytest.fixture
-def stranded(image: str) -> Iterator[dict[str, str]]:
+def leftover_containers(image: str) -> Iterator[dict[str, str]]:
     """Create containers owned by a dead process, a live process and a process on another host."""
-    with subprocess.Popen(["true"]) as ended:
+    with subprocess.Popen(["true"]) as exited:
         pass
     namespace = Path("/proc/self/ns/pid").stat().st_ino
     owners = {
-        "dead": f"{namespace}.{ended.pid}",
+        "dead": f"{namespace}.{exited.pid}",
         "living": f"{namespace}.{os.getpid()}",
-        "elsewhere": f"{namespace + 1}.{ended.pid}",
+        "elsewhere": f"{namespace + 1}.{exited.pid}",
     }
     containers = {
         kind: docker("create", "--label", f"{container.LABEL}={owner}", image, "true").stdout.strip()
@@ -90,12 +90,12 @@ def stranded(image: str) -> Iterator[dict[str, str]]:
 
 
 def test_only_containers_of_dead_processes_are_removed(
-    stranded: dict[str, str], image: str, postgres: LabPostgres
+    leftover_containers: dict[str, str], image: str, postgres: LabPostgres
 ) -> None:
     with _server(postgres.major, image):
         exists = {
             kind: docker("container", "inspect", container_id).returncode == 0
-            for kind, container_id in stranded.items()
+            for kind, container_id in leftover_containers.items()
         }
     assert exists == {"dead": False, "living": True, "elsewhere": True}
 

@@ -18,7 +18,7 @@ from drkit.postgres.connection import libpq_environment
 from drkit.postgres.pg_restore import LocalPgRestore
 from drkit.postgres.scratch import container
 from drkit.postgres.scratch.start import start_scratch_server
-from tests.conftest import SMALL
+from tests.conftest import SMALL_SCHEMA
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -71,8 +71,8 @@ def test_database_gets_the_original_locale_or_falls_back_to_c(scratch: ScratchSe
         assert create_scratch_database(server, "there", {"encoding": "UTF8", "properties": original}) == ""
         unknown = {"encoding": "UTF8", "properties": {**original, "collate": "xx_XX.utf8", "ctype": "xx_XX.utf8"}}
         assert "xx_XX" in create_scratch_database(server, "unknown", unknown)
-        found = server.execute("select datname, datcollate from pg_database where datname in ('there', 'unknown')")
-        assert dict(found.fetchall()) == {"there": "C.UTF-8", "unknown": "C"}
+        rows = server.execute("select datname, datcollate from pg_database where datname in ('there', 'unknown')")
+        assert dict(rows.fetchall()) == {"there": "C.UTF-8", "unknown": "C"}
 
 
 def test_client_programs_dump_and_load(scratch: ScratchServer) -> None:
@@ -80,7 +80,7 @@ def test_client_programs_dump_and_load(scratch: ScratchServer) -> None:
         server.execute("create database one")
         server.execute("create database other")
     with scratch.dsn("one").connect() as connection:
-        connection.execute(SMALL)
+        connection.execute(SMALL_SCHEMA)
     with libpq_environment(scratch.dsn("one")) as (env, _):
         dumped = process.run([*scratch.client("pg_dump"), "--format=custom"], deadline=60, env=env)
     assert dumped.status == 0, dumped.stderr
@@ -102,8 +102,8 @@ def test_other_users_cannot_connect(scratch: ScratchServer) -> None:
         assert connection.execute("show listen_addresses").fetchone() == ("",)
     socket = scratch.directory / ".s.PGSQL.5432"
     assert stat.S_ISSOCK(socket.stat().st_mode)
-    around = (scratch.directory, scratch.directory.parent)
-    assert any(stat.S_IMODE(directory.stat().st_mode) == 0o700 for directory in around)
+    directories = (scratch.directory, scratch.directory.parent)
+    assert any(stat.S_IMODE(directory.stat().st_mode) == 0o700 for directory in directories)
     if os.geteuid() == 0:
         assert process.run(["test", "-e", str(socket)], deadline=60, user="daemon").status == 1
 
@@ -137,14 +137,14 @@ def test_concurrent_servers_are_independent(scratch: ScratchServer, start: Start
             assert connection.execute("select to_regclass('here')").fetchone() == (None,)
 
 
-@pytest.mark.parametrize("ends", [None, RuntimeError, KeyboardInterrupt])
-def test_server_and_data_are_always_removed(start: Start, parent: Path, ends: type[BaseException] | None) -> None:
+@pytest.mark.parametrize("error_type", [None, RuntimeError, KeyboardInterrupt])
+def test_server_and_data_are_always_removed(start: Start, parent: Path, error_type: type[BaseException] | None) -> None:
     before = set(parent.iterdir())
     with suppress(RuntimeError, KeyboardInterrupt), start() as scratch:
         connection = scratch.dsn("postgres").connect()
         connection.execute("create table here as select generate_series(1, 1000) as id")
-        if ends is not None:
-            raise ends
+        if error_type is not None:
+            raise error_type
     assert set(parent.iterdir()) == before
     with pytest.raises(Exception, match=r"terminat|closed|connection"):
         connection.execute("select 1")

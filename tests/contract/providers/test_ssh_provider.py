@@ -23,7 +23,7 @@ class TestSsh(ProviderSuite):
         return SshProvider({"s1": "192.0.2.1", "s2": "192.0.2.2"})
 
     @pytest.fixture
-    def wanted(self) -> DesiredResources:
+    def desired(self) -> DesiredResources:
         """Request one server and one agent."""
         servers = [{"name": "s1", "address": "192.0.2.1"}]
         target = Target.model_validate({"provider": "ssh", "servers": servers, "agents": ["s2"]})

@@ -13,17 +13,9 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.operations import Operation, patch_if_exists, perform_operation
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
-from drkit.restore.databases.cnpg_recreate import (
-    CLAIMS,
-    CLUSTERS,
-    CONFIG_MAPS,
-    PODS,
-    SECRETS,
-    VOLUMES,
-    create_cluster,
-    remove_old_cluster,
-)
+from drkit.restore.databases.cnpg_recreate import create_cluster, remove_old_cluster
 from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
+from drkit.restore.nodes.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from tests.contract.api_server import LIST_VERBS, MemoryApi, memory_api
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret
@@ -84,7 +76,7 @@ class KillableApi(HttpApi):
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def memory_server() -> Iterator[MemoryApi]:
     """Serve a restored datastore with a CloudNativePG cluster and some unrelated objects."""
     with memory_api() as api:
         api.resources = [*(kind.__class__(*_fields(kind), LIST_VERBS) for kind in KINDS)]
@@ -149,106 +141,106 @@ def assert_prepared(api: MemoryApi) -> None:
 
 def start_primary(api: MemoryApi) -> None:
     """Start a primary, as the operator would."""
-    found = api.objects[CLUSTERS.path][0]
-    found["status"] = {"currentPrimary": "main-db-1", "targetPrimary": "main-db-1", "instanceNames": ["main-db-1"]}
+    stored = api.objects[CLUSTERS.path][0]
+    stored["status"] = {"currentPrimary": "main-db-1", "targetPrimary": "main-db-1", "instanceNames": ["main-db-1"]}
     pod = make_object("main-db-1", labels=LABEL)
     pod["status"] = {"containerStatuses": [{"name": "postgres", "ready": True, "containerID": "containerd://1"}]}
     api.add(PODS, pod)
 
 
 @pytest.mark.parametrize("served", [False, True])
-def test_prepare_can_be_rerun_after_a_kill_at_any_request(memory: MemoryApi, served: bool) -> None:
+def test_prepare_can_be_rerun_after_a_kill_at_any_request(memory_server: MemoryApi, served: bool) -> None:
     """No Secret is lost, even if the garbage collector runs immediately."""
     for limit in range(100):
-        reset_objects(memory)
+        reset_objects(memory_server)
         try:
-            remove_old_cluster(make_client(memory, limit, served=served), MAIN, {}, ID)
+            remove_old_cluster(make_client(memory_server, limit, served=served), MAIN, {}, ID)
         except Killed:
-            collect_garbage(memory)
-            assert "main-db-app" in names(memory, SECRETS)
-            remove_old_cluster(make_client(memory), MAIN, {}, ID)
-            assert_prepared(memory)
+            collect_garbage(memory_server)
+            assert "main-db-app" in names(memory_server, SECRETS)
+            remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
+            assert_prepared(memory_server)
         else:
-            assert_prepared(memory)
+            assert_prepared(memory_server)
             assert limit > 10
             return
-    raise AssertionError("it never ended")
+    raise AssertionError("the operation never completed")
 
 
-def test_cluster_is_not_deleted_if_a_secret_cannot_be_disowned(memory: MemoryApi) -> None:
-    memory.fail("secrets/main-db-app", status=409)
+def test_cluster_is_not_deleted_if_a_secret_cannot_be_disowned(memory_server: MemoryApi) -> None:
+    memory_server.fail("secrets/main-db-app", status=409)
     with pytest.raises(KubeRefused):
-        remove_old_cluster(make_client(memory), MAIN, {}, ID)
-    assert (names(memory, CLUSTERS), names(memory, CONFIG_MAPS)) == (["main-db"], [])
-    remove_old_cluster(make_client(memory), MAIN, {}, ID)
-    assert_prepared(memory)
+        remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
+    assert (names(memory_server, CLUSTERS), names(memory_server, CONFIG_MAPS)) == (["main-db"], [])
+    remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
+    assert_prepared(memory_server)
 
 
-def test_operations_skip_an_object_with_another_uid(memory: MemoryApi) -> None:
-    api, path, before = make_client(memory), CLAIMS.object_path("postgres", "web"), names(memory, CLAIMS)
-    was = copy.deepcopy(memory.objects[CLAIMS.path])
+def test_operations_skip_an_object_with_another_uid(memory_server: MemoryApi) -> None:
+    api, path, before = make_client(memory_server), CLAIMS.object_path("postgres", "web"), names(memory_server, CLAIMS)
+    original_claims = copy.deepcopy(memory_server.objects[CLAIMS.path])
     perform_operation(api, Operation("patch", path, "", {"metadata": {"finalizers": None}}, uid="another"))
     perform_operation(api, Operation("delete", path, "", uid="another"))
-    assert (names(memory, CLAIMS), memory.objects[CLAIMS.path]) == (before, was)
+    assert (names(memory_server, CLAIMS), memory_server.objects[CLAIMS.path]) == (before, original_claims)
     assert patch_if_exists(api, path, {"metadata": {"labels": {"a": "b"}}}, uid="uid web")
-    assert memory.objects[CLAIMS.path][1]["metadata"]["labels"] == {"a": "b"}
+    assert memory_server.objects[CLAIMS.path][1]["metadata"]["labels"] == {"a": "b"}
     assert not patch_if_exists(api, CLAIMS.object_path("postgres", "nobody"), {})
 
 
-def test_cluster_is_recreated_once_from_the_saved_spec(memory: MemoryApi) -> None:
-    memory.objects[CLUSTERS.path][0]["spec"]["externalClusters"] = [{"name": "old"}]
-    warnings = remove_old_cluster(make_client(memory), MAIN, {}, ID)
+def test_cluster_is_recreated_once_from_the_saved_spec(memory_server: MemoryApi) -> None:
+    memory_server.objects[CLUSTERS.path][0]["spec"]["externalClusters"] = [{"name": "old"}]
+    warnings = remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
     assert warnings == ("references to other clusters are removed (externalClusters)",)
     polls = []
 
     def pause(_: float) -> None:
         polls.append(1)
-        start_primary(memory)
+        start_primary(memory_server)
 
-    primary = create_cluster(make_client(memory), MAIN, ID, pause=pause)
+    primary = create_cluster(make_client(memory_server), MAIN, ID, pause=pause)
     assert (primary.pod, polls) == ("main-db-1", [1])
-    recreated = copy.deepcopy(memory.objects[CLUSTERS.path][0])
+    recreated = copy.deepcopy(memory_server.objects[CLUSTERS.path][0])
     assert recreated["metadata"]["annotations"] == {RESTORE_ID_ANNOTATION: ID}
     assert recreated["spec"]["bootstrap"]["initdb"]["owner"] == "docfast"
-    assert names(memory, CONFIG_MAPS) == []
-    assert remove_old_cluster(make_client(memory), MAIN, {}, ID) == ()
-    assert create_cluster(make_client(memory), MAIN, ID) == primary
-    assert memory.objects[CLUSTERS.path] == [recreated]
+    assert names(memory_server, CONFIG_MAPS) == []
+    assert remove_old_cluster(make_client(memory_server), MAIN, {}, ID) == ()
+    assert create_cluster(make_client(memory_server), MAIN, ID) == primary
+    assert memory_server.objects[CLUSTERS.path] == [recreated]
 
 
-def test_unavailable_webhook_is_retried_but_a_rejection_is_not(memory: MemoryApi) -> None:
+def test_unavailable_webhook_is_retried_but_a_rejection_is_not(memory_server: MemoryApi) -> None:
     """The API server answers 500 while the operator's webhooks are starting."""
-    remove_old_cluster(make_client(memory), MAIN, {}, ID)
-    fault = memory.fail("clusters/main-db.*force", status=500, times=3)
+    remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
+    fault = memory_server.fail("clusters/main-db.*force", status=500, times=3)
     pauses = []
 
     def pause(_: float) -> None:
         pauses.append(1)
-        if fault.seen == fault.times and memory.objects[CLUSTERS.path]:
-            start_primary(memory)
+        if fault.seen == fault.times and memory_server.objects[CLUSTERS.path]:
+            start_primary(memory_server)
 
-    create_cluster(make_client(memory), MAIN, ID, pause=pause)
+    create_cluster(make_client(memory_server), MAIN, ID, pause=pause)
     assert len(pauses) == 4
-    reset_objects(memory)
-    remove_old_cluster(make_client(memory), MAIN, {}, "another")
-    memory.fail("clusters/main-db.*force", status=422)
+    reset_objects(memory_server)
+    remove_old_cluster(make_client(memory_server), MAIN, {}, "another")
+    memory_server.fail("clusters/main-db.*force", status=422)
     with pytest.raises(KubeRefused):
-        create_cluster(make_client(memory), MAIN, "another")
+        create_cluster(make_client(memory_server), MAIN, "another")
 
 
-def test_foreign_or_missing_cluster_is_refused(memory: MemoryApi) -> None:
+def test_foreign_or_missing_cluster_is_refused(memory_server: MemoryApi) -> None:
     with pytest.raises(RestoreFailed, match="not created by this restore"):
-        create_cluster(make_client(memory), MAIN, ID)
-    memory.objects[CLUSTERS.path] = []
+        create_cluster(make_client(memory_server), MAIN, ID)
+    memory_server.objects[CLUSTERS.path] = []
     with pytest.raises(RestoreFailed, match="no manifest was recorded"):
-        create_cluster(make_client(memory), MAIN, ID)
+        create_cluster(make_client(memory_server), MAIN, ID)
     with pytest.raises(RestoreFailed, match=r"CloudNativePG cluster .* not found"):
-        remove_old_cluster(make_client(memory), MAIN, {}, ID)
+        remove_old_cluster(make_client(memory_server), MAIN, {}, ID)
 
 
-def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(memory: MemoryApi) -> None:
+def test_cluster_is_created_from_manifests_and_a_missing_primary_is_reported(memory_server: MemoryApi) -> None:
     recreated = build_replacement(cluster(), [], {}, ID)
-    memory.objects.clear()
+    memory_server.objects.clear()
     with pytest.raises(RestoreFailed, match=r"postgres/main-db: it has no primary yet, after 0 s"):
-        create_cluster(make_client(memory), MAIN, ID, recreated, seconds=0)
-    assert names(memory, CLUSTERS) == ["main-db"]
+        create_cluster(make_client(memory_server), MAIN, ID, recreated, seconds=0)
+    assert names(memory_server, CLUSTERS) == ["main-db"]

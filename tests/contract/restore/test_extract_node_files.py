@@ -34,9 +34,9 @@ def test_files_are_extracted_with_their_original_layout(vault: MemoryVault, tmp_
     entry = store_source(vault, ServerFilesSource(LocalNode("k3s-w1"), (str(source_dir),)))
     (out,) = extract_sources(tmp_path / "out", [entry], {"cluster": vault}, PlainReporter())
     assert out.is_dir()
-    inside = out / str(source_dir).lstrip("/")
-    assert (inside / "sub/file").read_text() == "content"
-    assert (inside / "link").resolve() == (inside / "sub/file").resolve()
+    extracted = out / str(source_dir).lstrip("/")
+    assert (extracted / "sub/file").read_text() == "content"
+    assert (extracted / "link").resolve() == (extracted / "sub/file").resolve()
     (source_dir / "sub").chmod(0o700)
 
 

@@ -48,7 +48,7 @@ PODS = resource("pods", "Pod")
 SOURCE = "volumes/docfast/uploads"
 CSI = ({"csi": {"driver": "csi.hetzner.cloud", "volumeHandle": "7"}}, "kubernetes.io~csi/pv-1/mount")
 NFS = ({"nfs": {"server": "nas", "path": "/export"}}, "kubernetes.io~nfs/pv-1")
-ODD = "invoices/2026/-a *\\n\n'b @"
+UNUSUAL_PATH = "invoices/2026/-a *\\n\n'b @"
 
 
 class KubeletNode(DirectoryNode):
@@ -102,7 +102,7 @@ def node(tmp_path: Path) -> Iterator[KubeletNode]:
         node = KubeletNode(tmp_path / "k3s-w1", Cluster(api, tmp_path))
         root = node.cluster.path
         (root / "invoices/2026").mkdir(parents=True)
-        for name in ("invoices/2025.pdf", "invoices/2026/1.pdf", "invoices/2026-draft", ODD):
+        for name in ("invoices/2025.pdf", "invoices/2026/1.pdf", "invoices/2026-draft", UNUSUAL_PATH):
             (root / name).write_text(name)
         os.link(root / "invoices/2025.pdf", root / "invoices/2026/linked")
         (root / "invoices/2026/symlink").symlink_to("/etc/passwd")
@@ -142,9 +142,9 @@ def test_mounted_volume_is_restored_into_a_new_file_system(
 
 def test_unmounted_volume_needs_only_the_shipped_role(node: KubeletNode) -> None:
     node.cluster.api.granted = load_permissions(READ_RBAC_FILE)
-    with pytest.raises(SourceFailed, match="no pod mounts docfast/uploads") as caught:
+    with pytest.raises(SourceFailed, match="no pod mounts docfast/uploads") as excinfo:
         node.back_up_volume()
-    assert VOLUMES_RBAC_FILE in caught.value.hint
+    assert VOLUMES_RBAC_FILE in excinfo.value.hint
     node.cluster.api.granted += load_permissions(VOLUMES_RBAC_FILE)
     with node.cluster.source(node).open():
         (leftover,) = node.pods
@@ -178,7 +178,7 @@ def test_load_starts_over_after_a_damaged_archive(node: KubeletNode) -> None:
         Restore(node.cluster, node, vault, replace(entry, sha256="0")).load()
     (node.cluster.path / "of the damaged copy").touch()
     restore = Restore(node.cluster, node, vault, entry)
-    restore.load(again=True)
+    restore.load(resumed=True)
     assert restore.verify()["files"] == 5
 
 
@@ -235,7 +235,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     assert BackupRun(config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=(source,))).complete
     setup = CommandSetup(config, cast("Any", vaults), load_verifier(config), tmp_path)
     api = connect(node.cluster.api.access)
-    for command in ("restore", "point_files"):
+    for command in ("restore", "points"):
         monkeypatch.setattr(f"drkit.cli.{command}.set_up", lambda _: setup)
     monkeypatch.setattr("drkit.restore.nodes.cluster_api.AdminApi.api", lambda *_: api)
     monkeypatch.setattr("drkit.restore.volumes.volume_steps.connect_node", lambda *_: node)
@@ -246,10 +246,10 @@ def test_one_folder_then_the_claim_is_restored_into_the_running_cluster(live: Li
     before = contents(live.root)
     shutil.rmtree(live.root / "invoices")
     (live.root / ".drkit-restore/of a killed restore").mkdir(parents=True)
-    assert live.restore("--path", ODD)["proofs_equal"]
-    assert list(contents(live.root)) == [ODD]
+    assert live.restore("--path", UNUSUAL_PATH)["verified"]
+    assert list(contents(live.root)) == [UNUSUAL_PATH]
     shutil.rmtree(live.root / "invoices")
-    live.restore("--path", "/invoices/2026/", "--path", ODD)
+    live.restore("--path", "/invoices/2026/", "--path", UNUSUAL_PATH)
     assert contents(live.root) == {name: value for name, value in before.items() if "/2026/" in name}
     for _ in range(2):
         assert not live.restore()["warnings"]
@@ -266,7 +266,7 @@ def test_changed_files_are_overwritten_only_on_request(live: Live) -> None:
     assert "--confirm" in live.restore("--volumes", "backup", expect=2)
     assert not deleted.exists()
     report = live.restore("--volumes", "existing")
-    assert (report["proofs_equal"], report["unverified"]) == (False, [SOURCE])
+    assert (report["verified"], report["unverified"]) == (False, [SOURCE])
     for suffix in (".html", ".txt"):
         assert "; sources not verified: 1" in Path(report["report"]).with_suffix(suffix).read_text()
     assert (changed.read_text(), deleted.exists()) == ("edited", True)

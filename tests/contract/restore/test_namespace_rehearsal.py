@@ -17,7 +17,8 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_details import PendingDataDetails
 from drkit.restore.engine.step_graph import RestorePlan, Step
-from drkit.restore.objects.object_steps import MANIFESTS_SOURCE, BackedUpObjects, ObjectSteps
+from drkit.restore.objects.object_selection import SOURCE
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.objects.rehearsal_isolation import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
@@ -47,7 +48,7 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def memory_server() -> Iterator[MemoryApi]:
     """Serve a cluster with two regular namespaces."""
     with memory_api() as api:
         for name in ("default", "docfast"):
@@ -55,37 +56,37 @@ def memory() -> Iterator[MemoryApi]:
         yield api
 
 
-def names(memory: MemoryApi) -> set[str]:
+def names(memory_server: MemoryApi) -> set[str]:
     """Return the names of all namespaces."""
-    return {obj["metadata"]["name"] for obj in memory.objects[NAMESPACES.path]}
+    return {obj["metadata"]["name"] for obj in memory_server.objects[NAMESPACES.path]}
 
 
-def test_only_expired_namespaces_are_removed(memory: MemoryApi) -> None:
-    api = connect(memory.access)
+def test_only_expired_namespaces_are_removed(memory_server: MemoryApi) -> None:
+    api = connect(memory_server.access)
     create_namespaces(api, ["a-copy", "b-copy"], namespace_labels("first", NOW))
     create_namespaces(api, ["c-copy"], namespace_labels("second", NOW + timedelta(hours=1)))
     assert list(reap_namespaces(api, NOW - timedelta(seconds=1))) == []
     assert {removed.name for removed in reap_namespaces(api, NOW)} == {"a-copy", "b-copy"}
     assert list(reap_namespaces(api, NOW)) == []
-    assert names(memory) == {"default", "docfast", "c-copy"}
+    assert names(memory_server) == {"default", "docfast", "c-copy"}
 
 
-def test_resumed_rehearsal_reuses_its_namespaces(memory: MemoryApi) -> None:
-    api = connect(memory.access)
+def test_resumed_rehearsal_reuses_its_namespaces(memory_server: MemoryApi) -> None:
+    api = connect(memory_server.access)
     for _ in range(2):
         create_namespaces(api, ["a-copy"], namespace_labels("first", NOW))
-    assert names(memory) == {"default", "docfast", "a-copy"}
+    assert names(memory_server) == {"default", "docfast", "a-copy"}
 
 
-@pytest.mark.parametrize("taken", ["docfast", "a-copy"])
-def test_foreign_namespace_is_not_taken_over(memory: MemoryApi, taken: str) -> None:
+@pytest.mark.parametrize("existing_namespace", ["docfast", "a-copy"])
+def test_foreign_namespace_is_not_taken_over(memory_server: MemoryApi, existing_namespace: str) -> None:
     """The rehearsal's labels would cause the namespace to be removed later."""
-    api = connect(memory.access)
+    api = connect(memory_server.access)
     create_namespaces(api, ["a-copy"], namespace_labels("first", NOW))
-    before = memory.objects[NAMESPACES.path]
-    with pytest.raises(TargetNotEmpty, match=taken):
-        create_namespaces(api, [taken], namespace_labels("second", NOW))
-    assert memory.objects[NAMESPACES.path] == before
+    before = memory_server.objects[NAMESPACES.path]
+    with pytest.raises(TargetNotEmpty, match=existing_namespace):
+        create_namespaces(api, [existing_namespace], namespace_labels("second", NOW))
+    assert memory_server.objects[NAMESPACES.path] == before
 
 
 SECRETS = resource("secrets", "Secret")
@@ -143,7 +144,7 @@ def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str
         reporter=RecordingReporter(),
     )
     with ExitStack() as stack, TargetMachines(plan, site.config) as machines:
-        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, request, stack)
+        sealed = BackedUpObjects(context.vaults, {SOURCE: sources[SOURCE]}, request, stack)
         actions = ObjectSteps(context, machines, sealed, cast("AdminApi", _MemoryTarget(site.api))).actions()
         with RecordingReporter().task("apply") as task:
             actions[cluster_plan.APPLY].run(StepCall(step, attempt, is_retry=False, results={}, task=task))
@@ -152,8 +153,8 @@ def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str
 
 def objects_in(site: ClusterSite, kind: Resource, namespace: str) -> dict[str, Any]:
     """Return the objects of a kind in a namespace, by name."""
-    found = site.api.objects.get(kind.path, [])
-    return {obj["metadata"]["name"]: obj for obj in found if obj["metadata"].get("namespace") == namespace}
+    objects = site.api.objects.get(kind.path, [])
+    return {obj["metadata"]["name"]: obj for obj in objects if obj["metadata"].get("namespace") == namespace}
 
 
 def test_namespace_is_rehearsed_beside_the_live_one(site: ClusterSite) -> None:

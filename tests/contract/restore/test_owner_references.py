@@ -114,8 +114,8 @@ def test_plain_references_of_any_kind_are_restored(site: ClusterSite) -> None:
     add(site.api, INGRESSES, "web", *references)
     with restoring(site) as work:
         work.run("apply")
-    found = [reference["uid"] for reference in metadata_of(site.api, INGRESSES).get("ownerReferences", [])]
-    assert found == [metadata_of(site.api, kind)["uid"] for kind in (SEALED, EXTERNAL)]
+    owner_uids = [reference["uid"] for reference in metadata_of(site.api, INGRESSES).get("ownerReferences", [])]
+    assert owner_uids == [metadata_of(site.api, kind)["uid"] for kind in (SEALED, EXTERNAL)]
 
 
 @pytest.mark.parametrize("mode", ["manifests", "etcd", "partial"])

@@ -37,7 +37,7 @@ clusters: {hosts: {servers: [{name: s1, address: ADDRESS}], ssh: {user: nobody, 
 
 
 @pytest.fixture
-def shared(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Infrastructure]:
+def infrastructure(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Infrastructure]:
     """Yield a single-host target at the parametrized address, by default this machine."""
     address = getattr(request, "param", "127.0.0.1")
     (tmp_path / "drkit.yaml").write_text(CONFIG.replace("ADDRESS", address))
@@ -50,63 +50,67 @@ def shared(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Infrastru
         yield load_infrastructure(context, machines, "restore-1")
 
 
-def server_call(shared: Infrastructure, result: dict[str, Any]) -> StepCall:
+def server_call(infrastructure: Infrastructure, result: dict[str, Any]) -> StepCall:
     """Return a call of the step ``server s1``, with its previous result if there is one."""
     clock = SystemClock()
-    restore_journal = journal.create_journal("hosts", "restore-1", shared.context.plan.as_json())
+    restore_journal = journal.create_journal("hosts", "restore-1", infrastructure.context.plan.as_json())
     attempt = journal.Attempt(restore_journal, clock, 1, clock.now(), clock.monotonic())
-    step = next(step for step in shared.context.plan.steps if step.id == "server s1")
+    step = next(step for step in infrastructure.context.plan.steps if step.id == "server s1")
     return StepCall(
         step, attempt, is_retry=False, results={step.id: result} if result else {}, task=RecordingReporter()
     )
 
 
-def test_host_keeps_its_name_and_its_address_is_detected(shared: Infrastructure) -> None:
-    work = ProvisionSteps(shared)
+def test_host_keeps_its_name_and_its_address_is_detected(infrastructure: Infrastructure) -> None:
+    work = ProvisionSteps(infrastructure)
     # The new host is the old machine after a reinstall.
     work.preflight("restore-1")
-    result = work.server(server_call(shared, {}))
-    call = server_call(shared, result)
-    machine = shared.machines.machine("s1", call)
+    result = work.server(server_call(infrastructure, {}))
+    call = server_call(infrastructure, result)
+    machine = infrastructure.machines.machine("s1", call)
     assert (machine.name, machine.role, machine.join) == ("s1", "server", "")
     assert machine.internal
-    listed = shared.machines.node("s1", call).run(["ip", "-brief", "address", "show", machine.interface], deadline=20)
+    listed = infrastructure.machines.node("s1", call).run(
+        ["ip", "-brief", "address", "show", machine.interface], deadline=20
+    )
     assert f" {machine.internal[0]}/".encode() in listed.stdout
     assert work.server(call) == result
 
 
-@pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
-def test_unreachable_host_fails_preflight(shared: Infrastructure) -> None:
+@pytest.mark.parametrize("infrastructure", ["192.0.2.1.invalid"], indirect=True)
+def test_unreachable_host_fails_preflight(infrastructure: Infrastructure) -> None:
     with pytest.raises(PreflightFailed, match=r"(?s)s1.*nothing was changed"):
-        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
+        ProvisionSteps(with_options(infrastructure, old_is_dead=True)).preflight("restore-1")
 
 
-@pytest.mark.parametrize("shared", ["192.0.2.1.invalid"], indirect=True)
-def test_login_timeout_is_reported_with_a_hint(shared: Infrastructure, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("infrastructure", ["192.0.2.1.invalid"], indirect=True)
+def test_login_timeout_is_reported_with_a_hint(infrastructure: Infrastructure, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provision, "BOOT_SECONDS", 0.1)
     with pytest.raises(RestoreFailed, match="s1 exists, but SSH login did not succeed") as failed:
-        ProvisionSteps(shared).server(server_call(shared, {}))
+        ProvisionSteps(infrastructure).server(server_call(infrastructure, {}))
     assert "--resume" in failed.value.hint
     assert not failed.value.transient
 
 
-@pytest.mark.parametrize(("version", "will_do"), [("v1.33.9+k3s1", False), ("v1.36.0+k3s1", False), ("v1.35.1", True)])
+@pytest.mark.parametrize(
+    ("version", "compatible"), [("v1.33.9+k3s1", False), ("v1.36.0+k3s1", False), ("v1.35.1", True)]
+)
 def test_incompatible_k3s_version_fails_preflight(
-    shared: Infrastructure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, will_do: bool
+    infrastructure: Infrastructure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, compatible: bool
 ) -> None:
     (tmp_path / "k3s").write_text(f'#!/bin/sh\necho "k3s version {version} (0a1b2c3d)"\n')
     (tmp_path / "k3s").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    if will_do:
-        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
+    if compatible:
+        ProvisionSteps(with_options(infrastructure, old_is_dead=True)).preflight("restore-1")
         return
     with pytest.raises(PreflightFailed, match=re.escape(f"s1 has k3s {version}, but the backup is from v1.34.4")):
-        ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
+        ProvisionSteps(with_options(infrastructure, old_is_dead=True)).preflight("restore-1")
 
 
-@pytest.mark.parametrize("shared", ["127.0.0.2"], indirect=True)
-def test_live_cluster_fails_preflight_unless_old_is_dead(shared: Infrastructure) -> None:
+@pytest.mark.parametrize("infrastructure", ["127.0.0.2"], indirect=True)
+def test_live_cluster_fails_preflight_unless_old_is_dead(infrastructure: Infrastructure) -> None:
     with pytest.raises(PreflightFailed, match=r"old at 127\.0\.0\.1:6443") as refused:
-        ProvisionSteps(shared).preflight("restore-1")
+        ProvisionSteps(infrastructure).preflight("restore-1")
     assert "--old-is-dead" in refused.value.hint
-    ProvisionSteps(with_options(shared, old_is_dead=True)).preflight("restore-1")
+    ProvisionSteps(with_options(infrastructure, old_is_dead=True)).preflight("restore-1")

@@ -143,6 +143,6 @@ def test_large_archived_files_do_not_stop_a_restore(tmp_path: Path) -> None:
 
 def test_a_server_that_ran_k3s_is_refused_with_the_files_to_remove(tmp_path: Path) -> None:
     """The uninstall script leaves the node's password behind."""
-    with pytest.raises(TargetNotEmpty) as caught:
+    with pytest.raises(TargetNotEmpty) as excinfo:
         install_k3s.require_unclaimed(DirectoryNode(tmp_path, {"/etc/rancher/node/password": ""}), "restore-1")
-    assert "rm /etc/rancher/node/password" in caught.value.hint
+    assert "rm /etc/rancher/node/password" in excinfo.value.hint

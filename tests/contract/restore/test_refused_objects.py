@@ -38,7 +38,7 @@ def test_kind_that_the_backup_could_not_read_is_named(site: ClusterSite) -> None
     site.api.fail("/sealedsecrets", status=403, times=100)
     with restoring(site) as work:
         work.run("apply")
-    assert [what for what, _, _ in work.unrestored] == ["the newest state of bitnami.com/v1alpha1/sealedsecrets"]
+    assert [subject for subject, _, _ in work.unrestored] == ["the newest state of bitnami.com/v1alpha1/sealedsecrets"]
 
 
 def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
@@ -73,8 +73,8 @@ def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
         work.run("postgres", PostgresDetails(cluster="shop/db"))
         assert [pooler["spec"]["instances"] for pooler in site.api.objects[poolers.path]] == [0]
         work.run("objects")
-    [(what, reason, retry)] = work.unrestored
-    assert (what, reason) == ("Pooler shop/bad", "invalid")
+    [(subject, reason, retry)] = work.unrestored
+    assert (subject, reason) == ("Pooler shop/bad", "invalid")
     assert retry.endswith("/bad --accept-incomplete")
 
 

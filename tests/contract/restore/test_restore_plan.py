@@ -78,7 +78,7 @@ SOURCES = (
     FakeSource(
         "database/postgres/main-db/docfast",
         ("databases",),
-        details={"instance": {"pod": "main-db-1", "role": "primary"}, "proof": {"tables": {}}},
+        details={"instance": {"pod": "main-db-1", "role": "primary"}, "fingerprint": {"tables": {}}},
     ),
     FakeSource("globals/postgres/main-db", ("databases",)),
 )
@@ -112,12 +112,12 @@ class RestoreCli:
 
     def plan(self, *arguments: str) -> dict[str, Any]:
         """Return the plan that ``--plan --json`` prints."""
-        found: dict[str, Any] = json.loads(self.run("--plan", "--json", *arguments).stdout)["plan"]
-        return found
+        document: dict[str, Any] = json.loads(self.run("--plan", "--json", *arguments).stdout)["plan"]
+        return document
 
 
 @pytest.fixture(scope="module")
-def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
+def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
     """Create one backup for all tests, none of which changes the vault."""
     directory = tmp_path_factory.mktemp("owner")
     with pytest.MonkeyPatch.context() as patch:
@@ -126,38 +126,36 @@ def owner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
         yield RestoreCli(directory)
 
 
-def test_plan_shows_sources_and_steps_and_is_deterministic(owner: RestoreCli) -> None:
-    plan = owner.plan("--to", "new-cluster")
-    assert "ssh.key: expected the key to log in" in plan["lacks"], (
-        "what a restore would be refused for is said beforehand"
-    )
+def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> None:
+    plan = cli.plan("--to", "new-cluster")
+    assert "ssh.key: expected the key to log in" in plan["missing_settings"], "the plan should list missing prerequisites"
     assert plan["mode"] == "etcd"
     ids = [step["id"] for step in plan["steps"]]
     assert ids[0] == "network"
     assert ids[-1] == "dns"
     assert "load postgres/main-db/docfast" in ids
-    assert {entry["source"] for entry in plan["draws_on"]} == {source.name for source in SOURCES}
-    assert all(entry["age"] >= 0 for entry in plan["draws_on"])
+    assert {entry["source"] for entry in plan["sources"]} == {source.name for source in SOURCES}
+    assert all(entry["age"] >= 0 for entry in plan["sources"])
     assert plan["estimate"]["never_run"]
-    assert owner.plan("--to", "new-cluster")["steps"] == plan["steps"]
-    fresh = owner.plan("--to", "new-cluster", "--mode", "manifests")
+    assert cli.plan("--to", "new-cluster")["steps"] == plan["steps"]
+    fresh = cli.plan("--to", "new-cluster", "--mode", "manifests")
     assert "objects apply" in [step["id"] for step in fresh["steps"]]
-    shown = owner.run("--to", "new-cluster", "--plan").stdout
-    assert "server k3s-w1" in shown
-    assert "volume docfast/uploads has no backup" in shown
-    assert owner.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
+    output = cli.run("--to", "new-cluster", "--plan").stdout
+    assert "server k3s-w1" in output
+    assert "volume docfast/uploads has no backup" in output
+    assert cli.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
 
 
-def test_only_plans_a_single_database_or_object(owner: RestoreCli) -> None:
-    plan = owner.plan("--to", "new-cluster", "--only", "databases/docfast")
+def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
+    plan = cli.plan("--to", "new-cluster", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][:3] == ["check-api", "pod-roles", "pod-create"]
-    plan = owner.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
+    plan = cli.plan("--to", "new-cluster", "--only", "manifests/docfast/Deployment/web")
     assert [step["id"] for step in plan["steps"]] == ["check-api", "objects apply", "owners"]
     assert plan["steps"][1]["title"] == "apply docfast/Deployment/web"
 
 
-def test_target_without_servers_gets_a_database_plan(owner: RestoreCli) -> None:
-    plan = owner.plan("--to", "spare", "--only", "databases/docfast")
+def test_target_without_servers_gets_a_database_plan(cli: RestoreCli) -> None:
+    plan = cli.plan("--to", "spare", "--only", "databases/docfast")
     assert [step["action"] for step in plan["steps"]][1:] == [
         "create",
         "load",
@@ -168,38 +166,38 @@ def test_target_without_servers_gets_a_database_plan(owner: RestoreCli) -> None:
     ]
 
 
-def test_volume_without_backup_requires_accepting_data_loss(owner: RestoreCli) -> None:
-    refused = owner.run("--to", "new-cluster", expect=16)
+def test_volume_without_backup_requires_accepting_data_loss(cli: RestoreCli) -> None:
+    refused = cli.run("--to", "new-cluster", expect=16)
     assert "docfast/uploads" in refused.stderr
     assert "--accept-data-loss" in refused.stderr
     assert journal.latest_journal("new-cluster") is None
 
 
-def test_unconfigured_vault_requires_accepting_an_incomplete_restore(owner: RestoreCli, tmp_path: Path) -> None:
-    reduced_config = owner.without("databases")
-    refused = owner.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
+def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: RestoreCli, tmp_path: Path) -> None:
+    reduced_config = cli.without("databases")
+    refused = cli.run("--config", reduced_config, "--to", "new-cluster", "--plan", expect=4)
     assert "only vault databases has database/postgres/main-db/docfast" in refused.stderr
     assert "add vaults.databases again" in refused.stderr
-    owner.run("--config", reduced_config, "--into", str(tmp_path / "out"), expect=4)
+    cli.run("--config", reduced_config, "--into", str(tmp_path / "out"), expect=4)
     assert not (tmp_path / "out").exists()
-    plan = owner.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
-    assert "datastore" in {entry["source"] for entry in plan["draws_on"]}
+    plan = cli.plan("--config", reduced_config, "--to", "new-cluster", "--accept-incomplete")
+    assert "datastore" in {entry["source"] for entry in plan["sources"]}
     assert any("database/postgres/main-db/docfast is missing" in warning for warning in plan["warnings"])
     with pytest.raises(ConfigurationError, match="only vault databases has the requested data"):
         open_vaults(load_config(Path(reduced_config)))["databases"].archives()
 
 
-def test_failed_preflight_leaves_no_journal(owner: RestoreCli) -> None:
-    refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=4)
+def test_failed_preflight_leaves_no_journal(cli: RestoreCli) -> None:
+    refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=4)
     assert "clusters.new-cluster.ssh.key" in refused.stderr
     assert journal.latest_journal("new-cluster") is None
-    owner.run("--to", "new-cluster", "--destroy", expect=16)
+    cli.run("--to", "new-cluster", "--destroy", expect=16)
 
 
 @contextmanager
-def interrupted_restore(owner: RestoreCli, target: str) -> Iterator[None]:
+def interrupted_restore(cli: RestoreCli, target: str) -> Iterator[None]:
     """Create the journal of a restore that was killed while creating a server."""
-    restore_journal = journal.create_journal(target, "20260301t040000z-abc123", owner.plan("--to", target))
+    restore_journal = journal.create_journal(target, "20260301t040000z-abc123", cli.plan("--to", target))
     restore_journal.write(step="server k3s-mgr", status=journal.STARTED)
     try:
         yield
@@ -207,20 +205,20 @@ def interrupted_restore(owner: RestoreCli, target: str) -> Iterator[None]:
         restore_journal.path.unlink()
 
 
-def test_interrupted_restore_blocks_a_new_one(owner: RestoreCli) -> None:
+def test_interrupted_restore_blocks_a_new_one(cli: RestoreCli) -> None:
     """A second set of servers would need the same names."""
-    with interrupted_restore(owner, "new-cluster"):
-        refused = owner.run("--to", "new-cluster", "--accept-data-loss", expect=16)
+    with interrupted_restore(cli, "new-cluster"):
+        refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=16)
         assert "was interrupted, and its resources still exist" in refused.stderr
         assert "--resume" in refused.stderr
         assert "--destroy" in refused.stderr
-        rehearsed = owner.run("--to", "new-cluster", "--rehearsal", "1h", "--mode", "manifests", expect=16)
-        assert "--destroy" in rehearsed.stderr, "only the last one that was begun can be gone on with"
+        rehearsed = cli.run("--to", "new-cluster", "--rehearsal", "1h", "--mode", "manifests", expect=16)
+        assert "--destroy" in rehearsed.stderr, "only the latest restore can be resumed"
 
 
-def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(owner: RestoreCli) -> None:
-    with interrupted_restore(owner, "hosts"):
-        assert "are your own" in owner.run("--to", "hosts", "--destroy", expect=16).stderr
+def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: RestoreCli) -> None:
+    with interrupted_restore(cli, "hosts"):
+        assert "are your own" in cli.run("--to", "hosts", "--destroy", expect=16).stderr
         newest = journal.latest_journal("hosts")
         assert newest is not None
         history = journal.read_journal(newest)
@@ -250,5 +248,5 @@ def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(owner: R
     ],
     ids=" ".join,
 )
-def test_conflicting_options_are_usage_errors(owner: RestoreCli, arguments: tuple[str, ...]) -> None:
-    assert owner.run(*arguments, expect=2).stderr.startswith("error: ")
+def test_conflicting_options_are_usage_errors(cli: RestoreCli, arguments: tuple[str, ...]) -> None:
+    assert cli.run(*arguments, expect=2).stderr.startswith("error: ")

@@ -84,9 +84,9 @@ def test_partial_restore_lists_only_its_own_namespaces(api: MemoryApi) -> None:
 
 def test_step_that_fails_waiting_lists_the_failed_pulls(api: MemoryApi) -> None:
     actions = report_image_pulls({"wait": StepAction(time_out)}, PLAN, lambda _: connect(api.access))
-    with pytest.raises(RestoreFailed) as caught:
+    with pytest.raises(RestoreFailed) as excinfo:
         run_step(actions, PLAN.steps[0])
-    assert caught.value.message.splitlines() == ["no primary after 600 s", MIGRATE, WEB]
+    assert excinfo.value.message.splitlines() == ["no primary after 600 s", MIGRATE, WEB]
 
 
 def test_unreachable_api_does_not_hide_the_error_of_a_step() -> None:
@@ -129,12 +129,12 @@ def test_external_etcd_is_restored_from_the_extracted_file_at_the_new_endpoint(t
     setups = NodeSetups(plan, vaults, context.sources, target, endpoint="https://new.example:2379")
     actions = NodeSteps(context, target, setups, target).actions()
 
-    with pytest.raises(RestoreFailed) as caught:
+    with pytest.raises(RestoreFailed) as excinfo:
         run_step(actions, steps[1])
     (extracted,) = extract_sources(tmp_path / "out", [datastore], vaults, PlainReporter())
-    assert "drkit restore --point POINT --only datastore" in caught.value.hint
-    assert f"snapshot restore DIR/{extracted.name} " in caught.value.hint
-    assert "# on new.example" in caught.value.hint
+    assert "drkit restore --point POINT --only datastore" in excinfo.value.hint
+    assert f"snapshot restore DIR/{extracted.name} " in excinfo.value.hint
+    assert "# on new.example" in excinfo.value.hint
 
     run_step(actions, steps[1], is_retry=True)
     written = {path: file.content for path, file in new.back_up()[0].items()}

@@ -22,13 +22,13 @@ from drkit.lab.workload.templates import generate_certificate
 from drkit.providers.desired_resources import DesiredFloatingIp, OldServer
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import DnsRecordSet
-from drkit.restore import old_cluster as restore_old_cluster
 from drkit.restore import teardown
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.node_replacement import NewNode
+from drkit.restore.old_cluster import check_health_url
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
 from drkit.restore.request import RestoreRequest
@@ -53,7 +53,7 @@ vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
 clusters:
   new: {provider: hetzner, token: {env: HCLOUD_TOKEN}, load_balancer: k3s-lb, ssh: {key: id},
         server_type: cax11, image: debian-13, location: nbg1,
-        dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>told', sh]}]}
+        dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>calls', sh]}]}
 """
 
 
@@ -99,8 +99,8 @@ def api(machines: MemoryBackend, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 @pytest.fixture
 def port() -> Iterator[int]:
     """Yield a listening port that imitates a live old server."""
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        yield int(listening.getsockname()[1])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield int(listener.getsockname()[1])
 
 
 def with_options(infra: Infrastructure, **options: Any) -> Infrastructure:
@@ -131,11 +131,11 @@ def start_restore(api: HetznerStandIn, tmp_path: Path, port: int, name: str = "k
     clock = SystemClock()
     context = RestoreContext(plan, config, {}, {}, {}, clock=clock, reporter=RecordingReporter())
     restore_journal = journal.create_journal("new", "restore-1", plan.as_json())
-    found = load_infrastructure(context, TargetMachines(plan, config), restore_journal.restore)
+    infrastructure = load_infrastructure(context, TargetMachines(plan, config), restore_journal.restore)
     # Use this topology as if it came from the backup.
     shared = Infrastructure(
         context,
-        found.machines,
+        infrastructure.machines,
         fast_provider(api),
         old_cluster.requested_resources(document, restore_id=restore_journal.restore),
         document,
@@ -170,9 +170,9 @@ def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn
 def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     """Otherwise its CronJobs would keep running unnoticed."""
     case = start_restore(api, tmp_path, port)
-    found = case.cutover().fence(case.call("fence"))
+    result = case.cutover().fence(case.call("fence"))
     assert {old_cluster.project_state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
-    assert found["powered_off"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
+    assert result["powered_off"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
     assert any(kind == "warning" and "still answers" in value for kind, value in case.messages)
     assert old_cluster.project_state(api)["balancers"]["k3s-lb"][0] == []
 
@@ -185,7 +185,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     case = start_restore(api, tmp_path, port)
     without_consent = with_options(case.shared)
     if silent:
-        monkeypatch.setattr(restore_old_cluster, "probe_endpoints", lambda _: ())
+        monkeypatch.setattr("drkit.restore.old_cluster.probe_endpoints", lambda _: ())
     before = old_cluster.project_state(api)
     for work in (
         lambda: ProvisionSteps(without_consent).preflight("restore-1"),
@@ -242,8 +242,10 @@ def test_unrelated_server_with_the_same_name_is_ignored(api: HetznerStandIn, tmp
     (address, *_) = next(
         server.addresses for server in provider.old_server_statuses(desired) if server.name == "k3s-w1"
     )
-    named = [OldServer("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
-    matching, unrelated = (provider.old_server_statuses(replace(desired, old_servers=(server,)))[0] for server in named)
+    old_servers = [OldServer("k3s-w1", addresses=frozenset({candidate})) for candidate in (address, "192.0.2.77")]
+    matching, unrelated = (
+        provider.old_server_statuses(replace(desired, old_servers=(server,)))[0] for server in old_servers
+    )
     assert (matching.exists, unrelated.exists, unrelated.off) == (True, False, False)
 
 
@@ -282,8 +284,8 @@ def test_the_load_balancer_waits_for_health(
     server = client(api).servers.get_by_name(second)
     assert server is not None
     machines.running.discard(server.id)
-    found = case.cutover().balancer(case.call("balancer"))
-    assert found["outcome"] == "adopted"
+    result = case.cutover().balancer(case.call("balancer"))
+    assert result["outcome"] == "adopted"
     assert any(kind == "warning" and f"{second} port 80 unhealthy" in value for kind, value in case.messages)
 
 
@@ -317,7 +319,7 @@ def test_dns_records_are_journaled_before_they_are_changed(
     }
     assert case.messages[0] == ("old-record", {"name": "docfast.dev", "type": "A", "values": old})
     assert ("note", "update this DNS record manually: shop.example.org A 203.0.113.9") in case.messages
-    assert (tmp_path / "told").read_text() == "www.example.org A 203.0.113.9\n"
+    assert (tmp_path / "calls").read_text() == "www.example.org A 203.0.113.9\n"
     assert old_cluster.project_state(api)["records"]["@.docfast.dev A"] == ["203.0.113.9"]
     assert case.cutover().dns(case.call("dns")) == first
 
@@ -354,8 +356,8 @@ def site(status: int, pem: Path | None = None) -> Iterator[int]:
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            good = self.path == "/health?deep=1" and self.headers["Host"].startswith("shop.example.org")
-            self.send_response(status if good else 404)
+            is_expected = self.path == "/health?deep=1" and self.headers["Host"].startswith("shop.example.org")
+            self.send_response(status if is_expected else 404)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -374,13 +376,13 @@ def site(status: int, pem: Path | None = None) -> Iterator[int]:
         thread.join()
 
 
-@pytest.mark.parametrize(("status", "well"), [(200, True), (302, True), (503, False)])
-def test_health_check_connects_to_the_new_address(status: int, well: bool) -> None:
+@pytest.mark.parametrize(("status", "healthy"), [(200, True), (302, True), (503, False)])
+def test_health_check_connects_to_the_new_address(status: int, healthy: bool) -> None:
     """The request keeps the URL's host name. Statuses 2xx and 3xx count as healthy."""
     with site(status) as port:
-        problem = restore_old_cluster.check_health_url(f"http://shop.example.org:{port}/health?deep=1", "127.0.0.1")
-    assert (problem == "") is well
-    assert well or "answers 503" in problem
+        problem = check_health_url(f"http://shop.example.org:{port}/health?deep=1", "127.0.0.1")
+    assert (problem == "") is healthy
+    assert healthy or "answers 503" in problem
 
 
 def test_health_check_verifies_the_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -388,17 +390,13 @@ def test_health_check_verifies_the_certificate(tmp_path: Path, monkeypatch: pyte
     pem.write_text("".join(generate_certificate(["shop.example.org"])))
     with site(200, pem) as port:
         url = f"https://shop.example.org:{port}/health?deep=1"
-        assert "certificate verify failed" in restore_old_cluster.check_health_url(url, "127.0.0.1")
+        assert "certificate verify failed" in check_health_url(url, "127.0.0.1")
         monkeypatch.setenv("SSL_CERT_FILE", str(pem))
-        assert restore_old_cluster.check_health_url(url, "127.0.0.1") == ""
-        assert "certificate verify failed" in restore_old_cluster.check_health_url(
-            url.replace("shop.", "www."), "127.0.0.1"
-        )
+        assert check_health_url(url, "127.0.0.1") == ""
+        assert "certificate verify failed" in check_health_url(url.replace("shop.", "www."), "127.0.0.1")
 
 
 def test_health_check_reports_a_closed_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
-    assert f"127.0.0.1: {'ConnectionRefused'}" in restore_old_cluster.check_health_url(
-        f"http://a.example:{port}/", "127.0.0.1"
-    )
+    assert f"127.0.0.1: {'ConnectionRefused'}" in check_health_url(f"http://a.example:{port}/", "127.0.0.1")

@@ -64,13 +64,13 @@ if TYPE_CHECKING:
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"
 SOURCES = ("datastore", "globals/shop", "manifests", SERVER_FILES, "topology", VOLUME)
-_OF_VOLUME = VolumeDetails(claim="docfast/uploads", source=VOLUME, node="old-w1")
+_VOLUME_DETAILS = VolumeDetails(claim="docfast/uploads", source=VOLUME, node="old-w1")
 STEPS = (
     Step("files", FILES, "", (), NodeDetails(name="w1", role="agent", node="k3s-w1", source=SERVER_FILES)),
     Step("datastore", DATASTORE, "", (), StepDetails(source="datastore")),
-    Step("load-volume", LOAD_VOLUME, "", (), _OF_VOLUME),
+    Step("load-volume", LOAD_VOLUME, "", (), _VOLUME_DETAILS),
     Step("roles", "roles", "", ("files", "datastore", "load-volume")),
-    Step("verify", VERIFY_VOLUME, "", ("roles",), _OF_VOLUME),
+    Step("verify", VERIFY_VOLUME, "", ("roles",), _VOLUME_DETAILS),
 )
 PLAN = RestorePlan("spare", STEPS, ())
 
@@ -79,7 +79,7 @@ class FailingVault(MemoryVault):
     """A vault that fails halfway through an archive, as Borg does at a damaged chunk."""
 
     error: type[DrkitError] | None = None
-    descriptors_too = False
+    fail_descriptors = False
 
     @contextmanager
     def open(self, name: str) -> Iterator[VaultReader]:
@@ -91,12 +91,12 @@ class FailingVault(MemoryVault):
                 return block
             raise error(f"vault {self.name} failed")
 
-        intact = error is None or (name.endswith(".point") and not self.descriptors_too)
+        intact = error is None or (name.endswith(".point") and not self.fail_descriptors)
         yield io.BytesIO(content) if intact else SimpleNamespace(read=read)
 
 
 @dataclass
-class Scene:
+class TwoVaultSite:
     """A small cluster that is backed up to two vaults."""
 
     directory: Path
@@ -105,7 +105,7 @@ class Scene:
     first: FailingVault = field(default_factory=lambda: FailingVault("cluster"))
     second: FailingVault = field(default_factory=lambda: FailingVault("offsite"))
 
-    def backup(self, *more: Source) -> None:
+    def backup(self, *extra_sources: Source) -> None:
         """Back up. The volume changes between its two copies."""
         api, claim = connect(self.cluster.api.access), self.cluster.source(NODE)
 
@@ -125,7 +125,7 @@ class Scene:
         sources[0].open = open_volume
         assert (
             BackupRun(self.vaults.config, self.vaults, SystemClock(), PlainReporter())
-            .execute(BackupRequest(sources=[*sources, *more]))
+            .execute(BackupRequest(sources=[*sources, *extra_sources]))
             .complete
         )
 
@@ -139,10 +139,10 @@ class Scene:
         """Execute or resume the plan; with ``stop``, fail between filling the volume and verifying it."""
         config, points = self.vaults.config, self.vaults.points()
         points = points.from_vault(from_vault) if from_vault else points
-        planning = RestorePlanner(config, self.vaults, load_verifier(config), points, SystemClock().now())
+        planner = RestorePlanner(config, self.vaults, load_verifier(config), points, SystemClock().now())
         chosen = select_newest(points.points).chosen
-        copies = planning.load_details(chosen)
-        work = VaultFallback(Readers(self, copies, stop=stop), copies, planning.all_copies(chosen), PlainReporter())
+        copies = planner.load_details(chosen)
+        work = VaultFallback(Readers(self, copies, stop=stop), copies, planner.all_copies(chosen), PlainReporter())
         return execute_plan(PLAN, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
 
 
@@ -150,16 +150,16 @@ class Scene:
 class Readers:
     """The parts of a cluster's restore that read archives, without the parts that need k3s."""
 
-    scene: Scene
+    site: TwoVaultSite
     sources: SourceCopies
     stop: bool
 
     @contextmanager
     def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:  # noqa: ARG002 - protocol
         """Read the small archives, and yield the actions that read the others."""
-        vaults, machines = self.scene.vaults, cast("Any", Machines(NODE))
+        vaults, machines = self.site.vaults, cast("Any", Machines(NODE))
         context: Any = SimpleNamespace(vaults=vaults, sources=self.sources)
-        new: Any = SimpleNamespace(api=lambda _: connect(self.scene.cluster.api.access))
+        new: Any = SimpleNamespace(api=lambda _: connect(self.site.cluster.api.access))
         with ExitStack() as stack:
             assert NodeSetups(PLAN, vaults, self.sources, machines).old_nodes()["w1"].files
             assert BackedUpObjects(vaults, self.sources, PLAN.request, stack).load().entries
@@ -172,41 +172,41 @@ class Readers:
 
     def _datastore(self, _: StepCall) -> None:
         source = self.sources["datastore"]
-        archive = DatastoreArchive(self.scene.vaults[source.vault], source)
-        _upload(NODE, str(self.scene.directory / "state.db"), archive)
+        archive = DatastoreArchive(self.site.vaults[source.vault], source)
+        _upload(NODE, str(self.site.directory / "state.db"), archive)
 
     def _roles(self, _: StepCall) -> None:
         if self.stop:
             raise RestoreFailed("stopped")
         source = self.sources["globals/shop"]
-        assert read_globals(self.scene.vaults[source.vault], source).startswith("globals/shop")
+        assert read_globals(self.site.vaults[source.vault], source).startswith("globals/shop")
 
 
 @pytest.fixture
-def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
-    """Yield the scene before its first backup."""
+def empty_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoVaultSite]:
+    """Yield the site before its first backup."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     (tmp_path / "config").write_text("content")
     with memory_api() as api:
-        scene = Scene(tmp_path, Cluster(api, tmp_path), Vaults(tmp_path))
-        scene.cluster.bind()
-        scene.vaults.update(cluster=scene.first, offsite=scene.second)
-        config, vaults = scene.vaults.config, cast("Any", scene.vaults)
+        damaged_site = TwoVaultSite(tmp_path, Cluster(api, tmp_path), Vaults(tmp_path))
+        damaged_site.cluster.bind()
+        damaged_site.vaults.update(cluster=damaged_site.first, offsite=damaged_site.second)
+        config, vaults = damaged_site.vaults.config, cast("Any", damaged_site.vaults)
         for command in ("restore", "verify", "points"):
             monkeypatch.setattr(
                 f"drkit.cli.{command}.set_up", lambda _: CommandSetup(config, vaults, load_verifier(config), tmp_path)
             )
-        yield scene
+        yield damaged_site
 
 
 @pytest.fixture
-def scene(empty: Scene) -> Scene:
-    """Return the scene after the volume's content and the first vault's archives were lost."""
-    empty.backup(Source("datastore", kind="datastore"), Source("globals/shop", kind="globals"))
-    (empty.cluster.path / "log").unlink()
-    empty.first.error = VerificationFailed
-    return empty
+def damaged_site(empty_site: TwoVaultSite) -> TwoVaultSite:
+    """Return the site after the volume's content and the first vault's archives were lost."""
+    empty_site.backup(Source("datastore", kind="datastore"), Source("globals/shop", kind="globals"))
+    (empty_site.cluster.path / "log").unlink()
+    empty_site.first.error = VerificationFailed
+    return empty_site
 
 
 def fallback_sources(warnings: list[str]) -> tuple[str, ...]:
@@ -216,72 +216,72 @@ def fallback_sources(warnings: list[str]) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("error", [VerificationFailed, ConnectionCut])
-def test_preflight_and_steps_fall_back(scene: Scene, error: type[DrkitError]) -> None:
+def test_preflight_and_steps_fall_back(damaged_site: TwoVaultSite, error: type[DrkitError]) -> None:
     """The restore ends with a verified volume, and its report names each source."""
-    scene.first.error = error
-    assert fallback_sources(list(scene.restore().warnings)) == SOURCES
-    assert (scene.directory / "state.db").read_text().startswith("datastore ")
+    damaged_site.first.error = error
+    assert fallback_sources(list(damaged_site.restore().warnings)) == SOURCES
+    assert (damaged_site.directory / "state.db").read_text().startswith("datastore ")
 
 
 @pytest.mark.parametrize("from_vault", ["", "cluster"])
-def test_resume_verifies_against_the_copy_that_was_loaded(scene: Scene, from_vault: str) -> None:
+def test_resume_verifies_against_the_copy_that_was_loaded(damaged_site: TwoVaultSite, from_vault: str) -> None:
     """The first vault works again, but its fingerprint is not that of the restored files."""
     with pytest.raises(RestoreFailed, match="stopped"):
-        scene.restore(stop=True)
-    scene.first.error = None
-    assert scene.restore(from_vault=from_vault).as_json()["proofs_equal"] is True
+        damaged_site.restore(stop=True)
+    damaged_site.first.error = None
+    assert damaged_site.restore(from_vault=from_vault).as_json()["verified"] is True
 
 
-def test_into_falls_back_for_every_kind_and_the_descriptor(scene: Scene) -> None:
+def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaultSite) -> None:
     """All sources are written, and nothing is left of the failed attempts."""
     shutil.rmtree(state.cache_dir())
-    scene.first.descriptors_too = True
-    written = scene.run("restore", "--into", str(scene.directory / "out"))
-    descriptor = f"the descriptor of {scene.vaults.points().points[0].id}"
+    damaged_site.first.fail_descriptors = True
+    written = damaged_site.run("restore", "--into", str(damaged_site.directory / "out"))
+    descriptor = f"the descriptor of {damaged_site.vaults.points().points[0].id}"
     assert set(fallback_sources(written["warnings"])) == {*SOURCES, descriptor}
-    assert sorted(map(str, (scene.directory / "out").iterdir())) == sorted(written["files"])
+    assert sorted(map(str, (damaged_site.directory / "out").iterdir())) == sorted(written["files"])
 
 
-def test_failure_of_all_copies_names_each_vault(scene: Scene) -> None:
+def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> None:
     """The error is transient if one of its causes is."""
-    scene.first.error, scene.second.error = ConnectionCut, VerificationFailed
-    error = scene.run("restore", "--into", str(scene.directory / "out"), expect=13)["error"]
-    assert (error["message"], error["passes"]) == ("vault cluster failed\nvault offsite failed", True)
-    assert not list((scene.directory / "out").iterdir())
+    damaged_site.first.error, damaged_site.second.error = ConnectionCut, VerificationFailed
+    error = damaged_site.run("restore", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
+    assert (error["message"], error["transient"]) == ("vault cluster failed\nvault offsite failed", True)
+    assert not list((damaged_site.directory / "out").iterdir())
 
 
 @pytest.mark.parametrize("options", [(), ("latest",), ("--deep",), ("latest", "--deep")], ids=" ".join)
-def test_verify_continues_with_the_second_vault(empty: Scene, options: tuple[str, ...]) -> None:
+def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, options: tuple[str, ...]) -> None:
     """Each copy gets its own result, and ``--from-vault`` restricts the run to one vault."""
-    empty.backup()
-    empty.first.error = VerificationFailed
-    found = empty.run("verify", *options, expect=13)["looked_at"]
+    empty_site.backup()
+    empty_site.first.error = VerificationFailed
+    verified = empty_site.run("verify", *options, expect=13)["checked"]
     for name in SOURCES[2:]:
-        results = [(item["what"].split()[-1], not item["wrong"]) for item in found if item["what"].startswith(name)]
+        results = [(item["subject"].split()[-1], not item["problems"]) for item in verified if item["subject"].startswith(name)]
         assert results == [("cluster", False), ("offsite", True)]
-    empty.run("verify", *options, "--from-vault", "offsite")
-    empty.run("verify", *options, "--from-vault", "cluster", expect=13)
-    empty.run("verify", *options, "--from-vault", "typo", expect=2)
-    empty.first.error = ConnectionCut
+    empty_site.run("verify", *options, "--from-vault", "offsite")
+    empty_site.run("verify", *options, "--from-vault", "cluster", expect=13)
+    empty_site.run("verify", *options, "--from-vault", "typo", expect=2)
+    empty_site.first.error = ConnectionCut
     assert CliRunner().invoke(app, ["verify", *options]).exit_code == 10
 
 
-def test_from_vault_reports_sources_that_it_does_not_hold(empty: Scene) -> None:
+def test_from_vault_reports_sources_that_it_does_not_hold(empty_site: TwoVaultSite) -> None:
     """They are restored from their own vault, not left out."""
-    empty.backup(Source("globals/shop", vaults=("cluster",), kind="globals"))
-    written = empty.run("restore", "--into", str(empty.directory / "out"), "--from-vault", "offsite")
+    empty_site.backup(Source("globals/shop", vaults=("cluster",), kind="globals"))
+    written = empty_site.run("restore", "--into", str(empty_site.directory / "out"), "--from-vault", "offsite")
     assert written["warnings"] == ["not backed up to vault offsite, so read from other vaults: globals/shop"]
 
 
-def test_diff_and_audit_fall_back(scene: Scene) -> None:
+def test_diff_and_audit_fall_back(damaged_site: TwoVaultSite) -> None:
     """Commands that only look into archives use the second copy as well."""
-    scene.cluster.api.add(NODES, {"metadata": {"name": "k3s-w2"}, "spec": {}})
-    scene.backup()
-    assert "k3s-w2" in str(scene.run("points", "diff")["changes"])
+    damaged_site.cluster.api.add(NODES, {"metadata": {"name": "k3s-w2"}, "spec": {}})
+    damaged_site.backup()
+    assert "k3s-w2" in str(damaged_site.run("points", "diff")["changes"])
     assert (
         len(
             snapshot_from_point(
-                scene.vaults.points().points[0], scene.vaults, load_verifier(scene.vaults.config)
+                damaged_site.vaults.points().points[0], damaged_site.vaults, load_verifier(damaged_site.vaults.config)
             ).topology["nodes"]
         )
         == 2

@@ -68,7 +68,7 @@ def node(request: pytest.FixtureRequest, host: BorgServer) -> Iterator[Node]:
 
 
 @pytest.fixture
-def here() -> Node:
+def local_node() -> Node:
     """Return a local node, for tests that do not depend on the transport."""
     return LocalNode("k3s-w1")
 
@@ -107,8 +107,8 @@ class Cluster:
 
     def _provision(self) -> None:
         (claim,) = self.api.objects[CLAIMS.path]
-        chosen = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
-        if chosen == "k3s-w1" and "volumeName" not in claim["spec"]:
+        selected_node = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
+        if selected_node == "k3s-w1" and "volumeName" not in claim["spec"]:
             self.claim = claim
             self.bind()
 
@@ -161,9 +161,9 @@ class Restore:
 
         self.unrestored = self._call.unrestored
 
-    def load(self, *, again: bool = False) -> Any:
+    def load(self, *, resumed: bool = False) -> Any:
         """Load the volume; ``again`` marks the step as started by an earlier attempt."""
-        self._call.is_retry = again
+        self._call.is_retry = resumed
         return self._actions[LOAD_VOLUME].run(self._call)
 
     def verify(self) -> Any:
@@ -196,14 +196,14 @@ def create_unusual_files(directory: Path) -> None:
     (directory / "empty").touch()
     (directory / "-rf").mkdir(mode=0o711)
     os.mkfifo(directory / "pipe", 0o620)
-    with socket.socket(socket.AF_UNIX) as listening:
-        place = os.open(directory, os.O_RDONLY)
-        listening.bind(f"/proc/self/fd/{place}/socket")
-        os.close(place)
+    with socket.socket(socket.AF_UNIX) as listener:
+        directory_fd = os.open(directory, os.O_RDONLY)
+        listener.bind(f"/proc/self/fd/{directory_fd}/socket")
+        os.close(directory_fd)
     directory.chmod(0o2770)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="owners are given by root alone")
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing file owners requires root")
 def test_volume_is_restored_with_links_holes_and_metadata(cluster: Cluster, node: Node, tmp_path: Path) -> None:
     cluster.bind()
     create_unusual_files(cluster.path)
@@ -232,32 +232,32 @@ def test_volume_is_restored_with_links_holes_and_metadata(cluster: Cluster, node
     assert not (new / "socket").exists()
 
 
-def test_verification_names_differing_files_without_their_content(cluster: Cluster, here: Node) -> None:
+def test_verification_names_differing_files_without_their_content(cluster: Cluster, local_node: Node) -> None:
     cluster.bind()
     for name in ("a", "b", "c"):
         (cluster.path / name).write_text(f"secret of {name}")
     vault = MemoryVault("cluster")
-    entry = store_source(vault, cluster.source(here))
-    restore = Restore(cluster, here, vault, entry)
+    entry = store_source(vault, cluster.source(local_node))
+    restore = Restore(cluster, local_node, vault, entry)
     (cluster.path / "b").write_text("secret of x")
     (cluster.path / "c").unlink()
     (cluster.path / "d\n").touch()
-    with pytest.raises(VerificationFailed) as caught:
+    with pytest.raises(VerificationFailed) as excinfo:
         restore.verify()
-    assert "b differs, c is missing, d\\n is new" in caught.value.message
-    assert "secret" not in caught.value.message
+    assert "b differs, c is missing, d\\n is new" in excinfo.value.message
+    assert "secret" not in excinfo.value.message
 
 
-def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, here: Node) -> None:
+def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, local_node: Node) -> None:
     cluster.bind()
     (cluster.path / "mine").write_text("as it was")
     vault = MemoryVault("cluster")
-    restore = Restore(cluster, here, vault, store_source(vault, cluster.source(here)))
-    (cluster.path / "mine").write_text("somebody's")
+    restore = Restore(cluster, local_node, vault, store_source(vault, cluster.source(local_node)))
+    (cluster.path / "mine").write_text("existing data")
     for _ in range(2):
         with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
             restore.load()
-    assert (cluster.path / "mine").read_text() == "somebody's"
+    assert (cluster.path / "mine").read_text() == "existing data"
     cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING: "restore-1"}
     (cluster.path / "half").write_text("of a killed attempt")
     restore.load()
@@ -267,32 +267,32 @@ def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, he
     assert [path.name for path in cluster.path.parent.iterdir()] == ["volume"]
 
 
-def test_resume_recognizes_a_completely_loaded_volume(cluster: Cluster, here: Node) -> None:
+def test_resume_recognizes_a_completely_loaded_volume(cluster: Cluster, local_node: Node) -> None:
     """Drkit may be killed after the last file is written and before the journal is updated."""
     cluster.bind()
     (cluster.path / "mine").write_text("as it was")
     vault = MemoryVault("cluster")
-    restore = Restore(cluster, here, vault, store_source(vault, cluster.source(here)))
+    restore = Restore(cluster, local_node, vault, store_source(vault, cluster.source(local_node)))
     (cluster.path / "mine").unlink()
     restore.load()
-    restore.load(again=True)
+    restore.load(resumed=True)
     restore.verify()
     assert [path.name for path in cluster.path.parent.iterdir()] == ["volume"]
-    (cluster.path / "mine").write_text("somebody's")
+    (cluster.path / "mine").write_text("existing data")
     with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
-        restore.load(again=True)
+        restore.load(resumed=True)
 
 
-def test_claim_that_was_refused_makes_the_restore_partial(cluster: Cluster, here: Node) -> None:
+def test_claim_that_was_refused_makes_the_restore_partial(cluster: Cluster, local_node: Node) -> None:
     cluster.bind()
     vault = MemoryVault("cluster")
-    restore = Restore(cluster, here, vault, store_source(vault, cluster.source(here)))
+    restore = Restore(cluster, local_node, vault, store_source(vault, cluster.source(local_node)))
     cluster.claim["metadata"]["name"] = "other"
     restore.load()
     assert [reason for _, reason, _ in restore.unrestored] == ["claim docfast/uploads not found"]
 
 
-def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -> None:
+def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, local_node: Node) -> None:
     cluster.bind()
     for number in range(500):
         (cluster.path / f"still-{number}").write_bytes(b"x" * 10_000)
@@ -302,15 +302,15 @@ def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -
         number = 0
         while not finished.is_set():
             number += 1
-            place = cluster.path / f"moving-{number % 50}"
-            place.write_bytes(b"y" * (number % 7) * 50_000)
+            path = cluster.path / f"moving-{number % 50}"
+            path.write_bytes(b"y" * (number % 7) * 50_000)
             (cluster.path / f"moving-{(number + 25) % 50}").unlink(missing_ok=True)
 
     writer = threading.Thread(target=churn)
     writer.start()
     try:
         vaults = [MemoryVault("cluster") for _ in range(5)]
-        entries = [store_source(vault, cluster.source(here)) for vault in vaults]
+        entries = [store_source(vault, cluster.source(local_node)) for vault in vaults]
     finally:
         finished.set()
         writer.join()
@@ -322,7 +322,7 @@ def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "message"),
     [
         ({"csi": {"driver": "csi.hetzner.cloud"}, "volumeMode": "Block"}, "is a raw block device"),
         ({"hostPath": {"path": "/srv/../etc"}}, "has the invalid path"),
@@ -331,7 +331,7 @@ def test_concurrent_changes_cause_only_a_warning(cluster: Cluster, here: Node) -
     ],
 )
 def test_volume_that_is_not_a_node_directory_fails_the_source(
-    cluster: Cluster, here: Node, spec: Object, says: str
+    cluster: Cluster, local_node: Node, spec: Object, message: str
 ) -> None:
     cluster.bind()
     original = cluster.api.objects[VOLUMES.path][0]["spec"]
@@ -341,28 +341,28 @@ def test_volume_that_is_not_a_node_directory_fails_the_source(
             "spec": {**spec, "nodeAffinity": original["nodeAffinity"], "claimRef": original["claimRef"]},
         }
     ]
-    with pytest.raises(SourceFailed, match=says):
-        store_source(MemoryVault("cluster"), cluster.source(here))
+    with pytest.raises(SourceFailed, match=message):
+        store_source(MemoryVault("cluster"), cluster.source(local_node))
 
 
-def test_unbound_claim_unknown_node_and_missing_claim_are_reported(cluster: Cluster, here: Node) -> None:
+def test_unbound_claim_unknown_node_and_missing_claim_are_reported(cluster: Cluster, local_node: Node) -> None:
     with pytest.raises(SourceFailed, match="has no volume yet"):
-        store_source(MemoryVault("cluster"), cluster.source(here))
+        store_source(MemoryVault("cluster"), cluster.source(local_node))
     cluster.bind()
     with pytest.raises(SourceFailed, match="is on k3s-w1, which is not a node"):
         store_source(MemoryVault("cluster"), ClaimSource(NAME, connect(cluster.api.access), lambda _: None))
-    other = ClaimSource(("docfast", "other"), connect(cluster.api.access), {"k3s-w1": here}.get)
+    other = ClaimSource(("docfast", "other"), connect(cluster.api.access), {"k3s-w1": local_node}.get)
     with pytest.raises(SourceFailed, match="claim docfast/other not found"):
         store_source(MemoryVault("cluster"), other)
 
 
-def test_symlink_at_the_volume_path_is_not_followed(cluster: Cluster, here: Node, tmp_path: Path) -> None:
+def test_symlink_at_the_volume_path_is_not_followed(cluster: Cluster, local_node: Node, tmp_path: Path) -> None:
     """Write access to the parent directory must not expose other files of the node."""
     cluster.bind()
     cluster.path.rmdir()
     cluster.path.symlink_to(tmp_path)
     with pytest.raises(SourceFailed, match="not a readable directory"):
-        store_source(MemoryVault("cluster"), cluster.source(here))
+        store_source(MemoryVault("cluster"), cluster.source(local_node))
 
 
 def make_tar(**members: bytes | str) -> io.BytesIO:
@@ -392,7 +392,7 @@ def test_unsafe_member_name_is_refused(name: str) -> None:
 
 def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
     zeros, holes, other = (tmp_path / name for name in ("zeros", "holes", "other"))
-    found = []
+    results = []
     for directory in (zeros, holes, other):
         directory.mkdir()
         with (directory / "file").open("wb") as file:
@@ -405,10 +405,10 @@ def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
                 file.write(b"\1")
         os.utime(directory / "file", (1, 1))
         os.utime(directory, (1, 1))
-        found.append(volume_steps.list_volume(LocalNode("here"), str(directory)))
-    assert volume_archive.diff_listings(found[0], found[1]) == []
-    assert found[0].digest == found[1].digest
-    assert volume_archive.diff_listings(found[0], found[2]) == ["file differs"]
+        results.append(volume_steps.list_volume(LocalNode("here"), str(directory)))
+    assert volume_archive.diff_listings(results[0], results[1]) == []
+    assert results[0].digest == results[1].digest
+    assert volume_archive.diff_listings(results[0], results[2]) == ["file differs"]
 
 
 @pytest.mark.parametrize("at", [1, 511, 700, 1500, 9000])
@@ -417,7 +417,7 @@ def test_damaged_archive_fails_verification_or_changes_the_digest(at: int) -> No
     sealed = volume_archive.list_archive(io.BytesIO(intact)).digest
     for damaged in (intact[:at], intact[:at] + bytes([intact[at] ^ 0xFF]) + intact[at + 1 :]):
         try:
-            found = volume_archive.list_archive(io.BytesIO(damaged)).digest
+            digest = volume_archive.list_archive(io.BytesIO(damaged)).digest
         except VerificationFailed:
             continue
-        assert found != sealed or damaged[: 3 * 512 + 5120] == intact[: 3 * 512 + 5120]
+        assert digest != sealed or damaged[: 3 * 512 + 5120] == intact[: 3 * 512 + 5120]

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-BEGAN = datetime(2026, 3, 1, tzinfo=UTC)
+START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
 EVERYTHING, PRUNE = "everything-drkit", "prune-drkit"
 
 
@@ -56,15 +56,15 @@ class SmallSource:
 class Pods:
     """The rendered jobs of a cluster. Each pod has its own configuration, state and vault names."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, **overrides: Any) -> None:
         self.configs: dict[str, list[Config]] = {}
         """The configurations of each job's pods, by pod index."""
-        for path, text in sorted(render_tree(config(**more), "x", {}, {}).files.items()):
-            place, _, name = path.removeprefix("overlays/x/").partition("/")
+        for path, text in sorted(render_tree(config(**overrides), "x", {}, {}).files.items()):
+            subdirectory, _, name = path.removeprefix("overlays/x/").partition("/")
             if name.startswith("drkit"):
                 document = yaml.safe_load(text.replace(SECRETS_DIR, str(directory)))
-                self.configs.setdefault(place, []).append(Config.model_validate(document))
-        self.clock = ManualClock(BEGAN)
+                self.configs.setdefault(subdirectory, []).append(Config.model_validate(document))
+        self.clock = ManualClock(START_TIME)
         self._directory = directory
         self._monkeypatch = monkeypatch
         self._box: dict[str, MemoryVault] = {}
@@ -75,11 +75,11 @@ class Pods:
         """Switch to a new pod's environment, and return its configuration and vaults."""
         self._monkeypatch.setenv("XDG_STATE_HOME", str(self._directory / f"{job}-{index}"))
         self._monkeypatch.setenv("XDG_CACHE_HOME", str(self._directory / f"{job}-{index}-{self.clock.now():%d-%H}"))
-        settings, found = self.configs[job][index], {}
+        settings, vaults = self.configs[job][index], {}
         for name, vault in settings.vaults.items():
-            found[name] = self._box.setdefault(vault.url, MemoryVault(vault.url.rpartition("/")[2]))
-            found[name].name = name
-        return settings, found
+            vaults[name] = self._box.setdefault(vault.url, MemoryVault(vault.url.rpartition("/")[2]))
+            vaults[name].name = name
+        return settings, vaults
 
     def back_up(self, job: str) -> str:
         """Run a backup job and return the recovery point ID."""
@@ -96,12 +96,12 @@ class Pods:
 
     def _store(self, job: str, index: int, part_of: str = "") -> str:
         settings, vaults = self._pod(job, index)
-        found = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
+        sources = [SmallSource("topology", tuple(settings.cluster.vaults))] if job == EVERYTHING else []
         for database in settings.databases:
-            found += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
+            sources += [SmallSource(name, tuple(database.vaults)) for name in source_names(database)]
         return (
             BackupRun(settings, vaults, self.clock, PlainReporter())
-            .execute(BackupRequest(sources=found, part_of=part_of))
+            .execute(BackupRequest(sources=sources, part_of=part_of))
             .descriptor.id
         )
 
@@ -119,9 +119,9 @@ class Pods:
     def points(self) -> dict[str, bool]:
         """Return whether each point is complete, as seen by the prune job."""
         settings, vaults = self._pod(PRUNE)
-        found = catalog.read_catalog(settings.cluster.name, vaults, signing.load_verifier(settings))
-        assert found.problems == ()
-        return {point.id: point.complete for point in found.points}
+        listing = catalog.read_catalog(settings.cluster.name, vaults, signing.load_verifier(settings))
+        assert listing.problems == ()
+        return {point.id: point.complete for point in listing.points}
 
 
 @pytest.mark.parametrize(("clusters", "shares"), [(["a/x"], 1), (["a/x", "b/y"], 1), (["a/x"], 2)])
@@ -137,7 +137,7 @@ def test_nightly_backup_and_prune_raise_no_false_alarm(
         for job in [*jobs, EVERYTHING]:
             pods.back_up(job)
             pods.clock.advance(hours=2)
-        pods.clock.set(BEGAN + timedelta(days=night + 1))
+        pods.clock.set(START_TIME + timedelta(days=night + 1))
         pruned |= pods.prune()
     remaining = pods.points()
     assert all(remaining.values())

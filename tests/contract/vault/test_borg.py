@@ -31,13 +31,13 @@ def _fill(vault: BorgVault, content: bytes) -> None:
 
 
 def test_wrong_passphrase_is_detected_by_every_operation(borg_vault: BorgVault) -> None:
-    wrong = BorgVault("databases", borg_vault.repository, PASSPHRASE + "!")
+    wrong_passphrase = BorgVault("databases", borg_vault.repository, PASSPHRASE + "!")
     with pytest.raises(WrongKey):
-        wrong.archives()
+        wrong_passphrase.archives()
     with pytest.raises(WrongKey):
-        _fill(wrong, b"content")
+        _fill(wrong_passphrase, b"content")
     with pytest.raises(WrongKey):
-        read(wrong, NAME)
+        read(wrong_passphrase, NAME)
 
 
 def test_damaged_segment_fails_check_and_read(borg_vault: BorgVault) -> None:
@@ -53,9 +53,9 @@ def test_damaged_segment_fails_check_and_read(borg_vault: BorgVault) -> None:
         read(borg_vault, NAME)
 
 
-@pytest.mark.parametrize("holding", [False, True], ids=["reads", "writes"])
+@pytest.mark.parametrize("is_writing", [False, True], ids=["reads", "writes"])
 def test_the_lock_of_a_dead_pod_is_cleared(
-    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch, holding: bool
+    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch, is_writing: bool
 ) -> None:
     """The PID may have been reused. Readers clear the lock too, unless the vault is in use."""
     monkeypatch.setenv("BORG_HOST_ID", "this-pod")
@@ -63,7 +63,7 @@ def test_the_lock_of_a_dead_pod_is_cleared(
     _lock_cache(borg_vault, "dead-pod")
     with pytest.raises(VaultLocked):
         borg_vault.archives()
-    if holding:
+    if is_writing:
         with acquire_vault_lock(borg_vault, "a test", 0, PlainReporter()):
             borg_vault.delete([NAME])
         assert not borg_vault.archives()
@@ -137,25 +137,25 @@ def _descendants(parent: int) -> Iterator[int]:
 
 
 def test_passphrase_is_not_in_process_arguments_or_environment(borg_vault: BorgVault) -> None:
-    reading, writing = os.pipe()
-    moving = threading.Event()
+    read_fd, write_fd = os.pipe()
+    transferring = threading.Event()
     seen: dict[int, bytes] = {}
-    with os.fdopen(reading, "rb") as source, os.fdopen(writing, "wb") as sink:
-        storing = threading.Thread(
+    with os.fdopen(read_fd, "rb") as source, os.fdopen(write_fd, "wb") as sink:
+        store_thread = threading.Thread(
             target=lambda: borg_vault.store(
                 NAME,
                 ContentStream(source, complete=True),
                 file_name="database.dump",
-                progress=lambda _: moving.set(),
+                progress=lambda _: transferring.set(),
             )
         )
-        storing.start()
-        assert moving.wait(30)
+        store_thread.start()
+        assert transferring.wait(30)
         for program in _descendants(os.getpid()):
             for file in ("cmdline", "environ"):
                 seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
         sink.close()
-        storing.join(60)
+        store_thread.join(60)
     assert any(b"--content-from-command" in text for text in seen.values())
     assert not any(PASSPHRASE.encode() in text or b"BORG_PASSPHRASE=" in text for text in seen.values())
     assert [archive.name for archive in borg_vault.archives()] == [NAME]

@@ -132,13 +132,13 @@ def test_intact_vault_passes_its_check(vault: Vault) -> None:
     vault.check()
 
 
-def test_missing_repository_is_distinguished_from_an_empty_one(empty_place: Vault) -> None:
+def test_missing_repository_is_distinguished_from_an_empty_one(uninitialized_vault: Vault) -> None:
     with pytest.raises(NoRepository):
-        empty_place.archives()
+        uninitialized_vault.archives()
     with pytest.raises(NoRepository):
-        _store(empty_place, name(1))
-    empty_place.create()
-    assert empty_place.archives() == ()
+        _store(uninitialized_vault, name(1))
+    uninitialized_vault.create()
+    assert uninitialized_vault.archives() == ()
 
 
 def test_incomplete_stream_leaves_no_archive(vault: Vault) -> None:
@@ -146,8 +146,8 @@ def test_incomplete_stream_leaves_no_archive(vault: Vault) -> None:
     with stream(b"half of it" * 10_000, complete=False) as source_stream, pytest.raises(SourceFailed):
         vault.store(name(4), source_stream, file_name="database.dump")
     assert vault.archives() == before
-    _store(vault, name(4), b"the whole")
-    assert read(vault, name(4)) == b"the whole"
+    _store(vault, name(4), b"complete")
+    assert read(vault, name(4)) == b"complete"
 
 
 def test_delete_is_idempotent(vault: Vault) -> None:

@@ -36,8 +36,8 @@ class Case:
 
 def add_objects(kind: str, *objects: dict[str, Any]) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        listed.setdefault(kind, []).extend(objects)
+    def change(by_kind: Objects) -> None:
+        by_kind.setdefault(kind, []).extend(objects)
 
     return change
 
@@ -45,9 +45,9 @@ def add_objects(kind: str, *objects: dict[str, Any]) -> Callable[[Objects], None
 def combine(*changes: Callable[[Objects], None]) -> Callable[[Objects], None]:
     """Apply several changes in order."""
 
-    def change(listed: Objects) -> None:
+    def change(by_kind: Objects) -> None:
         for apply in changes:
-            apply(listed)
+            apply(by_kind)
 
     return change
 
@@ -59,8 +59,8 @@ def deployment(name: str) -> Callable[[Objects], dict[str, Any]]:
 def pod_spec(name: str, **fields: Any) -> Callable[[Objects], None]:
     """Set fields in a Deployment's pod spec; None removes a field."""
 
-    def change(listed: Objects) -> None:
-        spec = deployment(name)(listed)["spec"]["template"]["spec"]
+    def change(by_kind: Objects) -> None:
+        spec = deployment(name)(by_kind)["spec"]["template"]["spec"]
         for key, value in fields.items():
             if value is None:
                 spec.pop(key, None)
@@ -73,8 +73,8 @@ def pod_spec(name: str, **fields: Any) -> Callable[[Objects], None]:
 def container(name: str, **fields: Any) -> Callable[[Objects], None]:
     """Set fields in a Deployment's first container; None removes a field."""
 
-    def change(listed: Objects) -> None:
-        first = deployment(name)(listed)["spec"]["template"]["spec"]["containers"][0]
+    def change(by_kind: Objects) -> None:
+        first = deployment(name)(by_kind)["spec"]["template"]["spec"]["containers"][0]
         for key, value in fields.items():
             if value is None:
                 first.pop(key, None)
@@ -86,8 +86,8 @@ def container(name: str, **fields: Any) -> Callable[[Objects], None]:
 
 def scale(name: str, count: int) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        deployment(name)(listed)["spec"]["replicas"] = count
+    def change(by_kind: Objects) -> None:
+        deployment(name)(by_kind)["spec"]["replicas"] = count
 
     return change
 
@@ -95,8 +95,8 @@ def scale(name: str, count: int) -> Callable[[Objects], None]:
 def move_pods(app: str, node: str) -> Callable[[Objects], None]:
     """Move all pods that have the label value ``app`` to one node."""
 
-    def change(listed: Objects) -> None:
-        for pod in listed["pods"]:
+    def change(by_kind: Objects) -> None:
+        for pod in by_kind["pods"]:
             if app in pod["metadata"]["labels"].values():
                 pod["spec"]["nodeName"] = node
 
@@ -106,22 +106,22 @@ def move_pods(app: str, node: str) -> Callable[[Objects], None]:
 def cnpg_spec(**spec: Any) -> Callable[[Objects], None]:
     """Update the spec of the CloudNativePG Cluster."""
 
-    def change(listed: Objects) -> None:
-        listed["clusters.postgresql.cnpg.io"][0]["spec"] |= spec
+    def change(by_kind: Objects) -> None:
+        by_kind["clusters.postgresql.cnpg.io"][0]["spec"] |= spec
 
     return change
 
 
 def pooler_spec(**spec: Any) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        listed["poolers.postgresql.cnpg.io"][0]["spec"] |= spec
+    def change(by_kind: Objects) -> None:
+        by_kind["poolers.postgresql.cnpg.io"][0]["spec"] |= spec
 
     return change
 
 
-def instance_missing(listed: Objects) -> None:
-    listed["clusters.postgresql.cnpg.io"][0]["status"]["readyInstances"] = 1
+def instance_missing(by_kind: Objects) -> None:
+    by_kind["clusters.postgresql.cnpg.io"][0]["status"]["readyInstances"] = 1
 
 
 def dumped_from(host: str, port: int) -> Callable[[AuditSnapshot], AuditSnapshot]:
@@ -131,16 +131,16 @@ def dumped_from(host: str, port: int) -> Callable[[AuditSnapshot], AuditSnapshot
 
 def set_nodes(*replacements: dict[str, Any]) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        listed["nodes"] = list(replacements)
+    def change(by_kind: Objects) -> None:
+        by_kind["nodes"] = list(replacements)
 
     return change
 
 
 def kubelet_version(name: str, version: str) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        node = next(node for node in listed["nodes"] if node["metadata"]["name"] == name)
+    def change(by_kind: Objects) -> None:
+        node = next(node for node in by_kind["nodes"] if node["metadata"]["name"] == name)
         node["status"]["nodeInfo"]["kubeletVersion"] = version
 
     return change
@@ -148,8 +148,8 @@ def kubelet_version(name: str, version: str) -> Callable[[Objects], None]:
 
 def nodes_not_ready(*names: str) -> Callable[[Objects], None]:
 
-    def change(listed: Objects) -> None:
-        for node in listed["nodes"]:
+    def change(by_kind: Objects) -> None:
+        for node in by_kind["nodes"]:
             if node["metadata"]["name"] in names:
                 node["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
 
@@ -159,8 +159,8 @@ def nodes_not_ready(*names: str) -> Callable[[Objects], None]:
 def server_args(args: list[str]) -> Callable[[Objects], None]:
     """Set the k3s arguments of every server."""
 
-    def change(listed: Objects) -> None:
-        for node in listed["nodes"]:
+    def change(by_kind: Objects) -> None:
+        for node in by_kind["nodes"]:
             if "node-role.kubernetes.io/etcd" in node["metadata"]["labels"]:
                 node["metadata"]["annotations"]["k3s.io/node-args"] = json.dumps(["server", *args])
 
@@ -242,10 +242,10 @@ def with_facts(**fields: Any) -> Callable[[AuditSnapshot], AuditSnapshot]:
 def single_replica(name: str, app: str) -> Callable[[Objects], None]:
     """Scale a Deployment to one replica and remove its other pods."""
 
-    def change(listed: Objects) -> None:
-        scale(name, 1)(listed)
-        first = next(pod for pod in listed["pods"] if app in pod["metadata"]["labels"].values())
-        listed["pods"] = [pod for pod in listed["pods"] if app not in pod["metadata"]["labels"].values()] + [first]
+    def change(by_kind: Objects) -> None:
+        scale(name, 1)(by_kind)
+        first = next(pod for pod in by_kind["pods"] if app in pod["metadata"]["labels"].values())
+        by_kind["pods"] = [pod for pod in by_kind["pods"] if app not in pod["metadata"]["labels"].values()] + [first]
 
     return change
 

@@ -32,7 +32,7 @@ def apply_fixes(broken: AuditSnapshot, fixes: list[Fix]) -> AuditSnapshot:
     """Return a copy of the cluster with the fixes applied. Commands that do not affect a snapshot are ignored."""
     snapshot = copy.deepcopy(broken)
     for fix in fixes:
-        match fix.by:
+        match fix.patch_kind:
             case "apply":
                 snapshot = _apply(snapshot, fix.patch)
             case "k3s":

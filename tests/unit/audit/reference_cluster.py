@@ -140,7 +140,7 @@ def pods(owner: dict[str, Any], *node_names: str) -> list[dict[str, Any]]:
     ]
 
 
-def service(namespace: str, name: str, selector: Mapping[str, str], **more: Any) -> dict[str, Any]:
+def service(namespace: str, name: str, selector: Mapping[str, str], **extra: Any) -> dict[str, Any]:
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -150,7 +150,7 @@ def service(namespace: str, name: str, selector: Mapping[str, str], **more: Any)
             "clusterIP": "10.43.7.7",
             "selector": dict(selector),
             "ports": [{"name": "http", "port": 80, "targetPort": 8080, "protocol": "TCP"}],
-            **more,
+            **extra,
         },
     }
 
@@ -355,29 +355,29 @@ def volume(name: str, namespace: str, claim_name: str) -> dict[str, Any]:
     }
 
 
-def _harden_objects(listed: Objects) -> None:
+def _harden_objects(by_kind: Objects) -> None:
     """Use three servers, fast node failure detection, spread pods and disruption budgets."""
     quick = '["server","--kube-controller-manager-arg=node-monitor-grace-period=20s"]'
     for name, address in (("k3s-s1", "10.0.0.5"), ("k3s-s2", "10.0.0.6")):
-        listed["nodes"].append(node(name, address, server=True, etcd=True, args=quick))
-    listed["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, etcd=True, args=quick)
-    app, dns, operator = listed["deployments.apps"]
+        by_kind["nodes"].append(node(name, address, server=True, etcd=True, args=quick))
+    by_kind["nodes"][0] = node("k3s-mgr", "10.0.0.2", server=True, etcd=True, args=quick)
+    app, dns, operator = by_kind["deployments.apps"]
     labels = dns["spec"]["template"]["metadata"]["labels"]
     dns["spec"]["selector"]["matchLabels"] = {"k8s-app": "kube-dns"}
-    listed["pods"] = [item for item in listed["pods"] if item["metadata"]["labels"].get("app") != "coredns"]
-    listed["pods"] += [
+    by_kind["pods"] = [item for item in by_kind["pods"] if item["metadata"]["labels"].get("app") != "coredns"]
+    by_kind["pods"] += [
         pod("kube-system", f"coredns-{node_name}", node_name, labels) for node_name in ("k3s-mgr", "k3s-w1", "k3s-w2")
     ]
     operator["spec"]["template"]["spec"]["containers"][0]["image"] = "ghcr.io/cloudnative-pg/cloudnative-pg:1.27.1"
-    listed["poddisruptionbudgets.policy"] += [
+    by_kind["poddisruptionbudgets.policy"] += [
         budget("kube-system", "coredns", "coredns"),
         budget("cnpg-system", "operator", "cnpg-controller-manager"),
     ]
-    listed["poolers.postgresql.cnpg.io"] = [pooler(server_login_retry="1", server_connect_timeout="3")]
-    listed["persistentvolumes"] = [volume("pvc-1", "postgres", "main-db-1")]
-    listed["persistentvolumeclaims"] = [claim("postgres", "main-db-1", "pvc-1", **{"cnpg.io/cluster": "main-db"})]
-    listed["helmchartconfigs.helm.cattle.io"] = []
-    listed["configmaps"] = [
+    by_kind["poolers.postgresql.cnpg.io"] = [pooler(server_login_retry="1", server_connect_timeout="3")]
+    by_kind["persistentvolumes"] = [volume("pvc-1", "postgres", "main-db-1")]
+    by_kind["persistentvolumeclaims"] = [claim("postgres", "main-db-1", "pvc-1", **{"cnpg.io/cluster": "main-db"})]
+    by_kind["helmchartconfigs.helm.cattle.io"] = []
+    by_kind["configmaps"] = [
         {
             "apiVersion": "v1",
             "kind": "ConfigMap",
@@ -425,9 +425,9 @@ def hardened(
 ) -> AuditSnapshot:
     """Return a cluster that passes every rule, with the given changes applied afterwards."""
 
-    def objects(listed: Objects) -> None:
-        _harden_objects(listed)
-        change(listed)
+    def objects(by_kind: Objects) -> None:
+        _harden_objects(by_kind)
+        change(by_kind)
 
     def project(resources: dict[str, list[dict[str, Any]]]) -> None:
         _harden_project(resources)

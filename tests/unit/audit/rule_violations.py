@@ -151,11 +151,11 @@ CASES = [
     Case("proxy-protocol", (LB,), project=enable_proxy_protocol),
     Case("proxy-protocol", (LB,), add_objects("configmaps", config_map("nginx", **{"use-proxy-protocol": "true"}))),
     Case(
-        "dns-past-the-balancer",
+        "dns-bypasses-balancer",
         ("name docfast.example",),
         project=dns_record(records=[{"value": "192.0.2.3"}]),
     ),
-    Case("dns-remembered-long", ("A record docfast.example",), project=dns_record(ttl=86400)),
+    Case("dns-long-ttl", ("A record docfast.example",), project=dns_record(ttl=86400)),
     Case("postgres-one-instance", (DB,), cnpg_spec(instances=1)),
     Case(
         "postgres-instances-on-one-node",
@@ -206,7 +206,7 @@ CASES = [
     ),
     Case("backup-through-pooler", ("database docfast",), change_snapshot=dumped_from("10.0.0.7", 6432)),
     Case(
-        "local-data-alone",
+        "volume-not-replicated",
         ("PersistentVolumeClaim docfast/uploads",),
         combine(
             add_objects("persistentvolumes", volume("pvc-9", "docfast", "uploads")),
@@ -240,19 +240,19 @@ CASES = [
         project=lambda project: project["networks"][0].update(servers=list(range(90))),
     ),
     Case(
-        "k3s-certificate-ends",
+        "k3s-certificate-expiring",
         ("k3s-mgr: client-admin.crt",),
         change_snapshot=with_facts(
             certificates=(CertificateInfo("k3s", "k3s-mgr: client-admin.crt", NOW + timedelta(days=29)),)
         ),
     ),
     Case(
-        "etcd-certificate-ends",
+        "etcd-certificate-expiring",
         (CERTIFICATE,),
         change_snapshot=with_facts(certificates=(CertificateInfo("etcd", CERTIFICATE, NOW - timedelta(days=1)),)),
     ),
     Case(
-        "authority-ends",
+        "authority-expiring",
         ("k3s-mgr: tls/etcd/server-ca.crt", "k3s-mgr: tls/server-ca.crt"),
         change_snapshot=with_facts(
             certificates=(
@@ -263,7 +263,7 @@ CASES = [
         ),
     ),
     Case(
-        "ingress-certificate-ends",
+        "ingress-certificate-expiring",
         ("Secret docfast/late", "Secret docfast/certificate"),
         change_snapshot=with_facts(
             certificates=(
@@ -325,16 +325,16 @@ CASES = [
         change_snapshot=with_backups(sources=(SourceBackup("datastore", 180000.0, 172800.0, None),)),
     ),
     Case(
-        "backup-lacking",
+        "backup-incomplete",
         ("source topology",),
         change_snapshot=with_backups(
             sources=(SourceBackup("datastore", 60.0, 172800.0, None), SourceBackup("topology", None, 172800.0, None))
         ),
     ),
-    Case("backup-lacking", ("backups",), change_snapshot=with_backups(complete=False)),
+    Case("backup-incomplete", ("backups",), change_snapshot=with_backups(complete=False)),
     Case("backup-unverified", ("backups",), change_snapshot=with_backups(verified=NOW - timedelta(days=8))),
     Case(
-        "backup-unproven",
+        "backup-never-restored",
         ("source database/x",),
         change_snapshot=with_backups(sources=(SourceBackup("database/x", 60.0, 46800.0, None),)),
     ),

@@ -56,10 +56,10 @@ def test_compliant_cluster_has_no_findings_or_unchecked_rules() -> None:
 def test_rule_reports_subject_message_and_fix(case: Case) -> None:
     broken = case.change_snapshot(hardened(case.objects, case.project))
     findings = findings_by_rule(broken)[case.rule]
-    assert tuple(finding.what for finding in findings) == case.subjects
+    assert tuple(finding.subject for finding in findings) == case.subjects
     for finding in findings:
-        assert finding.said
-        assert finding.fix.how
+        assert finding.message
+        assert finding.fix.advice
         assert finding.seconds is None or finding.seconds > 0
         json.dumps(finding.as_json())
 
@@ -70,15 +70,15 @@ def test_every_rule_has_a_test_case() -> None:
 
 
 def test_findings_state_their_cost() -> None:
-    priced = set()
+    rules_with_cost = set()
     for case in CASES:
         broken = case.change_snapshot(hardened(case.objects, case.project))
-        priced |= {
+        rules_with_cost |= {
             case.rule
             for finding in findings_by_rule(broken)[case.rule]
             if finding.seconds or finding.data or finding.lasting
         }
-    assert {rule.id for rule in RULES} - priced == set(RULES_WITHOUT_COST)
+    assert {rule.id for rule in RULES} - rules_with_cost == set(RULES_WITHOUT_COST)
 
 
 def test_rules_are_well_formed() -> None:
@@ -93,10 +93,10 @@ def test_rules_are_well_formed() -> None:
 def test_patch_has_api_version_kind_and_name() -> None:
     for case in CASES:
         for finding in findings_by_rule(case.change_snapshot(hardened(case.objects, case.project)))[case.rule]:
-            if finding.fix.by == "apply":
+            if finding.fix.patch_kind == "apply":
                 assert {"apiVersion", "kind", "metadata"} <= set(finding.fix.patch)
                 assert finding.fix.patch["metadata"]["name"]
-            assert bool(finding.fix.patch) == bool(finding.fix.by)
+            assert bool(finding.fix.patch) == bool(finding.fix.patch_kind)
 
 
 def test_rule_with_missing_facts_is_reported_as_unchecked() -> None:
@@ -125,9 +125,9 @@ def test_references_to_secrets_are_not_reported() -> None:
 
 def test_workload_without_a_service_needs_no_readiness_probe() -> None:
 
-    def remove_service(listed: Objects) -> None:
-        container("docfast", readinessProbe=None)(listed)
-        listed["services"] = [service for service in listed["services"] if service["metadata"]["name"] != "docfast"]
+    def remove_service(by_kind: Objects) -> None:
+        container("docfast", readinessProbe=None)(by_kind)
+        by_kind["services"] = [service for service in by_kind["services"] if service["metadata"]["name"] != "docfast"]
 
     assert "no-readiness-probe" not in findings_by_rule(hardened(remove_service))
 
@@ -163,13 +163,13 @@ def value_locations(document: Any) -> list[tuple[Any, Any]]:
     pairs = (
         document.items() if isinstance(document, dict) else enumerate(document) if isinstance(document, list) else ()
     )
-    return [place for key, value in pairs for place in ((document, key), *value_locations(value))]
+    return [location for key, value in pairs for location in ((document, key), *value_locations(value))]
 
 
 def test_audit_tolerates_malformed_objects() -> None:
     """Objects read from a vault can have any shape."""
     cluster = hardened(add_objects("configmaps", config_map("a", password="correct horse")))
-    locations = [place for kind in cluster.listed.values() for item in kind for place in value_locations(item)]
+    locations = [position for kind in cluster.listed.values() for item in kind for position in value_locations(item)]
     locations += value_locations(cluster.topology["hetzner"])
     rng = random.Random(7)  # noqa: S311 - seeded for reproducibility
     for _ in range(200):

@@ -71,7 +71,7 @@ def test_dns_fix_points_to_the_ingress_load_balancer() -> None:
         with_api_balancer(project)
         dns_record(records=[{"value": "192.0.2.3"}])(project)
 
-    (finding,) = rule_findings(hardened(change_project=bypass_balancer), "dns-past-the-balancer")
+    (finding,) = rule_findings(hardened(change_project=bypass_balancer), "dns-bypasses-balancer")
     (line,) = finding.fix.commands
     assert "--record 203.0.113.9 " in line
 
@@ -83,7 +83,7 @@ def test_dns_may_point_to_nodes_without_an_ingress_load_balancer() -> None:
         del project["load_balancers"][1]
         dns_record(records=[{"value": "192.0.2.3"}])(project)
 
-    assert rule_findings(hardened(change_project=by_nodes), "dns-past-the-balancer") == ()
+    assert rule_findings(hardened(change_project=by_nodes), "dns-bypasses-balancer") == ()
 
 
 @pytest.mark.parametrize(("policy", "rules"), [("Cluster", 0), ("Local", 1)])
@@ -105,9 +105,9 @@ def test_target_that_forwards_node_port_traffic_is_not_removed(policy: str, rule
 def test_tainted_server_need_not_be_a_load_balancer_target(taints: list[dict[str, str]], rules: int) -> None:
     """The k3s ingress tolerates the taint and runs on the server too."""
 
-    def everywhere(listed: Objects) -> None:
-        listed["nodes"][0]["spec"]["taints"] = taints
-        listed["pods"] += pods(workload("DaemonSet", "kube-system", "traefik"), "k3s-mgr")
+    def everywhere(by_kind: Objects) -> None:
+        by_kind["nodes"][0]["spec"]["taints"] = taints
+        by_kind["pods"] += pods(workload("DaemonSet", "kube-system", "traefik"), "k3s-mgr")
 
     assert len(rule_findings(hardened(everywhere), "balancer-targets")) == rules
 
@@ -121,7 +121,7 @@ def test_stateful_workload_gets_no_replica_patch() -> None:
     for cluster in (claiming, hardened(add_objects("statefulsets.apps", store))):
         (finding,) = rule_findings(cluster, "workload-one-replica")
         assert not finding.fix.patch
-        assert "whether it can run twice" in finding.fix.how
+        assert "whether it can run twice" in finding.fix.advice
 
 
 def test_servers_in_different_locations_need_no_placement_group() -> None:
@@ -145,9 +145,9 @@ def test_placement_fix_powers_server_on_again_if_kubectl_fails() -> None:
 
 def test_server_may_run_workloads_if_there_is_only_one_agent() -> None:
 
-    def small(listed: Objects) -> None:
-        listed["nodes"] = [node for node in listed["nodes"] if node["metadata"]["name"] != "k3s-w2"]
-        listed["nodes"][0]["spec"]["taints"] = []
+    def small(by_kind: Objects) -> None:
+        by_kind["nodes"] = [node for node in by_kind["nodes"] if node["metadata"]["name"] != "k3s-w2"]
+        by_kind["nodes"][0]["spec"]["taints"] = []
 
     assert rule_findings(hardened(small), "server-takes-workloads") == ()
 
@@ -156,8 +156,8 @@ def test_server_may_run_workloads_if_there_is_only_one_agent() -> None:
 def test_probe_fix_patches_the_container_that_has_the_probe(rule: str) -> None:
     """Patching the sidecar would add a probe without a handler, which the API server rejects."""
 
-    def add_sidecar(listed: Objects) -> None:
-        containers = deployment("docfast")(listed)["spec"]["template"]["spec"]["containers"]
+    def add_sidecar(by_kind: Objects) -> None:
+        containers = deployment("docfast")(by_kind)["spec"]["template"]["spec"]["containers"]
         containers[0] |= {"readinessProbe": {"tcpSocket": {"port": 8080}}}
         containers[0] |= {"livenessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 1}}
         containers.insert(0, {"name": "sidecar", "image": "registry.example/sidecar:1.0"})
@@ -239,8 +239,8 @@ def test_unused_legacy_certificate_may_expire() -> None:
 
 def test_budget_of_workload_scaled_to_zero_is_kept() -> None:
 
-    def paused(listed: Objects) -> None:
-        scale("docfast", 0)(listed)
-        listed["pods"] = [pod for pod in listed["pods"] if pod["metadata"]["namespace"] != "docfast"]
+    def paused(by_kind: Objects) -> None:
+        scale("docfast", 0)(by_kind)
+        by_kind["pods"] = [pod for pod in by_kind["pods"] if pod["metadata"]["namespace"] != "docfast"]
 
     assert rule_findings(hardened(paused), "disruption-budget-idle") == ()

@@ -58,14 +58,14 @@ def test_mean_wait_formula_matches_simulated_random_failures(share: float) -> No
     rng = random.Random(7)  # noqa: S311 - not used for security
     outcomes = [(k * PROBE_TIMING.interval, "failed" if rng.random() < share else "ok") for k in range(400_000)]
     requests = [SentRequest(due, k, due, due, outcome) for k, (due, outcome) in enumerate(outcomes)]
-    found = find_outages(requests, OutageCriteria(PROBE_TIMING.interval, PROBE_TIMING.success_threshold))
+    outages = find_outages(requests, OutageCriteria(PROBE_TIMING.interval, PROBE_TIMING.success_threshold))
     # The wait runs from the first failure to the end of the success streak; the outage ends where the streak starts.
     expected = (
         PROBE_TIMING.interval
         + outage_model.mean_wait(share, PROBE_TIMING)
         - PROBE_TIMING.success_threshold * PROBE_TIMING.interval
     )
-    assert mean(outage.seconds for outage in found) == pytest.approx(expected, rel=0.05)
+    assert mean(outage.seconds for outage in outages) == pytest.approx(expected, rel=0.05)
 
 
 def test_total_failure_sets_the_lower_bound_of_an_outage() -> None:
@@ -85,55 +85,55 @@ def test_round_robin_may_spare_a_probe_entirely() -> None:
     assert (*bounds(isolated), isolated.lasting) == (0, 120, True)
 
 
-def use_stand_in(listed: Objects) -> None:
+def use_stand_in(by_kind: Objects) -> None:
     """Use the lab's stand-in operator and PgBouncer settings."""
-    listed["deployments.apps"][2]["metadata"] |= {"name": "cnpg-stand-in", "labels": {}}
+    by_kind["deployments.apps"][2]["metadata"] |= {"name": "cnpg-stand-in", "labels": {}}
     parameters = {"server_login_retry": "1", "tcp_user_timeout": "10000"}
-    listed["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"] = parameters
+    by_kind["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"] = parameters
 
 
 @pytest.mark.parametrize("measured", [51.6, 27.2, 55.0, 49.0, 56.2, 43.8, 34.4, 29.8])
 def test_prediction_for_lost_primary_node_covers_measurements(measured: float) -> None:
     """Half of the requests go to the lost pooler, so the end of the outage is random."""
-    found = predict_outage(
+    outage = predict_outage(
         read_settings(snapshot(use_stand_in)), POOLED, FailureCase(NODE_DOWN, "k3s-w2", duration=120), PROBE_TIMING
     )
-    low, high = found.seconds - found.error, found.seconds + found.error
+    low, high = outage.seconds - outage.error, outage.seconds + outage.error
     assert low - 0.2 <= measured <= high + 0.2
 
 
 def test_pgbouncer_negative_dns_cache_extends_the_outage() -> None:
     lost = FailureCase(NODE_DOWN, "k3s-w2", duration=120)
-    found = read_settings(snapshot(use_stand_in))
-    assert found.poolers[0].unresolved.where == "PgBouncer's default of dns_nxdomain_ttl"
+    settings = read_settings(snapshot(use_stand_in))
+    assert settings.poolers[0].nxdomain_ttl.origin == "PgBouncer's default of dns_nxdomain_ttl"
     assert (
-        predict_outage(found, POOLED, lost, PROBE_TIMING).seconds
-        + predict_outage(found, POOLED, lost, PROBE_TIMING).error
+        predict_outage(settings, POOLED, lost, PROBE_TIMING).seconds
+        + predict_outage(settings, POOLED, lost, PROBE_TIMING).error
         == 55 + 2 + 15
     )
 
-    def short_negative_ttl(listed: Objects) -> None:
-        use_stand_in(listed)
-        listed["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"]["dns_nxdomain_ttl"] = "1"
+    def short_negative_ttl(by_kind: Objects) -> None:
+        use_stand_in(by_kind)
+        by_kind["poolers.postgresql.cnpg.io"][0]["spec"]["pgbouncer"]["parameters"]["dns_nxdomain_ttl"] = "1"
 
     shorter = predict_outage(read_settings(snapshot(short_negative_ttl)), POOLED, lost, PROBE_TIMING)
     assert shorter.seconds + shorter.error == 55 + 2 + 1
-    replica = predict_outage(found, POOLED, FailureCase(NODE_DOWN, "k3s-w1", duration=120), PROBE_TIMING)
+    replica = predict_outage(settings, POOLED, FailureCase(NODE_DOWN, "k3s-w1", duration=120), PROBE_TIMING)
     assert replica.seconds + replica.error == 57
 
 
 def app_container(**container: Any) -> Callable[[Objects], None]:
     """Set fields on the application's container."""
 
-    def change(listed: Objects) -> None:
-        listed["deployments.apps"][0]["spec"]["template"]["spec"]["containers"][0] |= container
+    def change(by_kind: Objects) -> None:
+        by_kind["deployments.apps"][0]["spec"]["template"]["spec"]["containers"][0] |= container
 
     return change
 
 
 def database_services(cluster: AuditSnapshot) -> tuple[str, ...]:
     """Return the PostgreSQL Services that the application uses."""
-    return next(app.asks for app in read_settings(cluster).workloads if app.name == "docfast")
+    return next(app.database_services for app in read_settings(cluster).workloads if app.name == "docfast")
 
 
 def secret(namespace: str = "docfast", **values: str) -> dict[str, Any]:
@@ -163,9 +163,9 @@ def test_database_dependency_is_detected_from_env_and_args(
 def test_database_dependency_is_detected_from_config_maps_and_secrets() -> None:
     """Only the Service names are retained from a Secret."""
 
-    def mapped(listed: Objects) -> None:
-        app_container(envFrom=[{"configMapRef": {"name": "settings"}}])(listed)
-        listed["configmaps"] = [config_map("settings", url=URI), config_map("other", u="main-db-rw.postgres")]
+    def mapped(by_kind: Objects) -> None:
+        app_container(envFrom=[{"configMapRef": {"name": "settings"}}])(by_kind)
+        by_kind["configmaps"] = [config_map("settings", url=URI), config_map("other", u="main-db-rw.postgres")]
 
     assert database_services(snapshot(mapped)) == ("postgres/main-db-pooler",)
     referring = snapshot(
@@ -194,39 +194,39 @@ def test_web_app_fails_with_the_primary_only_if_it_uses_the_database() -> None:
         predict_outage(dependent, POOLED, lost, PROBE_TIMING),
     )
     assert bounds(page) == (0, write.seconds + write.error)
-    assert sum(spent for _, spent in page.parts) == pytest.approx(page.seconds)
+    assert sum(seconds for _, seconds in page.parts) == pytest.approx(page.seconds)
     pooler = FailureCase(POD_DELETED, pod_owner="postgres/main-db-pooler")
     assert bounds(predict_outage(dependent, PAGE, pooler, PROBE_TIMING)) == (0, 2)
 
 
 def test_pod_on_isolated_node_may_lose_its_database() -> None:
 
-    def single(listed: Objects) -> None:
+    def single(by_kind: Objects) -> None:
         app = workload("Deployment", "docfast", "docfast", 1)
         app["spec"]["template"]["spec"]["containers"][0]["env"] = [{"name": "DATABASE_URL", "value": URI}]
-        listed["deployments.apps"][0] = app
-        listed["pods"] = [*pods(app, "k3s-w2"), *listed["pods"][2:]]
+        by_kind["deployments.apps"][0] = app
+        by_kind["pods"] = [*pods(app, "k3s-w2"), *by_kind["pods"][2:]]
 
-    found = predict_outage(
+    outage = predict_outage(
         read_settings(snapshot(single)), PAGE, FailureCase(NODE_ISOLATED, "k3s-w2", duration=120), PROBE_TIMING
     )
-    assert bounds(found) == (51, 120)
-    assert found.lasting
+    assert bounds(outage) == (51, 120)
+    assert outage.lasting
 
 
 def test_deleting_all_pods_at_once_counts_as_one_failure() -> None:
-    found = read_settings(snapshot())
+    settings = read_settings(snapshot())
     names = [f"kube-system/coredns-{n}" for n in range(3)]
     injections = tuple(Injection("delete-pod", name, 1.0, 60.0) for name in names)
     resolver = Probe("dns", "dns", "", 0.2, 2.0, 30.0)
     web = Probe("page", "http", "", 0.2, 2.0, 5.0, options={"url": "https://docfast.example/"})
     drill = Drill("coredns-gone", "", 5.0, (resolver, web), injections, 5, 60.0)
-    expected = predict_probes(found, drill)
+    expected = predict_probes(settings, drill)
     # Endpoints, start and readiness: 2 + 15 + 5 s at most.
     assert (expected["dns"]["seconds"], expected["dns"]["error"]) == (11.5, 10.5)
     assert (expected["page"]["seconds"], expected["page"]["error"]) == (11.0, 11.0)
-    assert predict_probes(found, replace(drill, injections=injections[:2])) == {}
+    assert predict_probes(settings, replace(drill, injections=injections[:2])) == {}
     later = replace(injections[2], after=30.0)
-    assert predict_probes(found, replace(drill, injections=(*injections[:2], later))) == {}
-    one = predict_probes(found, replace(drill, injections=injections[:1]))
-    assert (one["dns"]["seconds"], one["dns"]["error"]) == (1.0, 1.0)
+    assert predict_probes(settings, replace(drill, injections=(*injections[:2], later))) == {}
+    single_fault_prediction = predict_probes(settings, replace(drill, injections=injections[:1]))
+    assert (single_fault_prediction["dns"]["seconds"], single_fault_prediction["dns"]["error"]) == (1.0, 1.0)

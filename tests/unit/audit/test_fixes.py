@@ -57,26 +57,26 @@ NO_PATCH: Final = {
     "postgres-barman-in-tree": "the plugin has to be installed first",
     "postgres-replication-lag": _NEEDS_DIAGNOSIS,
     "backup-through-pooler": "the connection string is a secret, which no audit reads out",
-    "local-data-alone": _NEEDS_MIGRATION,
+    "volume-not-replicated": _NEEDS_MIGRATION,
     "network-nearly-full": _NEEDS_MIGRATION,
-    "k3s-certificate-ends": _NEEDS_RERUN,
-    "etcd-certificate-ends": _NEEDS_RERUN,
-    "authority-ends": "new authorities are made by hand, with keys that no audit may hold",
-    "ingress-certificate-ends": _NEEDS_DIAGNOSIS,
+    "k3s-certificate-expiring": _NEEDS_RERUN,
+    "etcd-certificate-expiring": _NEEDS_RERUN,
+    "authority-expiring": "new authorities are made by hand, with keys that no audit may hold",
+    "ingress-certificate-expiring": _NEEDS_DIAGNOSIS,
     "patches-drifted": "the patch is declared already: drkit harden applies it",
     "patches-refused": "only the author of the patch knows its intent",
     "no-backup": _NEEDS_RERUN,
     "backup-old": _NEEDS_RERUN,
-    "backup-lacking": _NEEDS_RERUN,
+    "backup-incomplete": _NEEDS_RERUN,
     "backup-unverified": _NEEDS_RERUN,
-    "backup-unproven": _NEEDS_RERUN,
+    "backup-never-restored": _NEEDS_RERUN,
     "prediction-off": _NEEDS_DIAGNOSIS,
 }
 """Rules whose fix is not a patch. Every entry needs a reason."""
 INSTRUCTIONS_ONLY: Final = {
-    "authority-ends": "the script is not k3s' own, and runs on one server: the page says how",
+    "authority-expiring": "the script is not k3s' own, and runs on one server: the page says how",
     "etcd-across-clouds": "the page says which members to move",
-    "local-data-alone": "how data is replicated depends on the application",
+    "volume-not-replicated": "how data is replicated depends on the application",
     "network-nearly-full": "the second network is created by a rebuild",
     "postgres-barman-in-tree": "the migration takes several steps: the page names them",
     "servers-in-one-place": "a server is recreated in its new location: the page says how",
@@ -117,8 +117,8 @@ def test_patch_preserves_other_list_items() -> None:
     term = {"topologyKey": "topology.kubernetes.io/zone", "labelSelector": {}}
     rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     bouncer = {"name": "pgbouncer", "resources": {}}
-    own = pooler_spec(template={"spec": {"containers": [bouncer], "affinity": rules}})
-    (colocated,) = rule_findings(hardened(combine(own, move_pods("main-db-pooler", "k3s-w1"))), "poolers-on-one-node")
+    custom_pooler = pooler_spec(template={"spec": {"containers": [bouncer], "affinity": rules}})
+    (colocated,) = rule_findings(hardened(combine(custom_pooler, move_pods("main-db-pooler", "k3s-w1"))), "poolers-on-one-node")
     spec = colocated.fix.patch["spec"]["template"]["spec"]
     assert spec["containers"] == [bouncer]
     assert spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0] == term
@@ -132,10 +132,10 @@ def test_fix_recreates_replicas_but_never_the_primary() -> None:
 
 def test_patch_selects_pods_without_version_labels() -> None:
 
-    def released(listed: Objects) -> None:
-        labels = deployment("docfast")(listed)["spec"]["template"]["metadata"]["labels"]
+    def released(by_kind: Objects) -> None:
+        labels = deployment("docfast")(by_kind)["spec"]["template"]["metadata"]["labels"]
         labels["app.kubernetes.io/version"] = "1.0"
-        listed["poddisruptionbudgets.policy"].pop(0)
+        by_kind["poddisruptionbudgets.policy"].pop(0)
 
     broken_twice = hardened(combine(released, pod_spec("docfast", affinity=None)))
     for rule in ("no-spread", "no-disruption-budget"):
@@ -231,12 +231,12 @@ def test_patches_and_commands_are_valid_and_match_their_finding(case: Case) -> N
     for finding in rule_findings(broken_cluster(case), case.rule):
         patch = json.loads(json.dumps(dict(finding.fix.patch)))
         assert yaml.safe_load(json.dumps(patch)) == patch
-        if finding.fix.by == "apply":
+        if finding.fix.patch_kind == "apply":
             parsed = ObjectPatch.model_validate(patch)
             assert parsed.metadata.namespace is not None
-            named = finding.what.partition(" ")[2]
+            named = finding.subject.partition(" ")[2]
             assert named == f"{parsed.metadata.namespace}/{parsed.metadata.name}"
-        if finding.fix.by == "drkit":
+        if finding.fix.patch_kind == "drkit":
             Config.model_validate(_complete_config(patch))
         for line in finding.fix.commands:
             assert "\n" not in line

@@ -24,20 +24,20 @@ REPLICA_NODE, PRIMARY_NODE = "k3s-w1", "k3s-w2"
 def cluster(spec: dict[str, Any], third: str = "", version: str = "1.25.1") -> AuditSnapshot:
     """Return the reference cluster with other replication settings, and a third instance on the node ``third``."""
 
-    def change(listed: Objects) -> None:
-        listed["clusters.postgresql.cnpg.io"][0]["spec"] |= {"postgresql": {}, "instances": 3 if third else 2, **spec}
+    def change(by_kind: Objects) -> None:
+        by_kind["clusters.postgresql.cnpg.io"][0]["spec"] |= {"postgresql": {}, "instances": 3 if third else 2, **spec}
         if third:
-            listed["pods"].append(instance("main-db", 3, third))
-        for deployment in listed["deployments.apps"]:
+            by_kind["pods"].append(instance("main-db", 3, third))
+        for deployment in by_kind["deployments.apps"]:
             container = deployment["spec"]["template"]["spec"]["containers"][0]
             container["image"] = container["image"].replace("1.25.1", version)
 
     return snapshot(change)
 
 
-def synchronous(**more: Any) -> dict[str, Any]:
+def synchronous(**extra: Any) -> dict[str, Any]:
     """Return the part of a Cluster's spec that makes commits wait for a replica."""
-    return {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred", **more}}}
+    return {"postgresql": {"synchronous": {"method": "any", "number": 1, "dataDurability": "preferred", **extra}}}
 
 
 def writes(state: AuditSnapshot, node: str, kind: str = NODE_DOWN) -> OutagePrediction:
@@ -84,8 +84,8 @@ def test_writes_wait_if_too_few_standbys_survive(spec: dict[str, Any], third: st
 def test_each_choice_has_its_window_and_its_price() -> None:
     """The user can compare a third instance, a shorter grace period and asynchronous replication."""
     (finding,) = rule_findings(cluster(synchronous()), "postgres-writes-stall")
-    assert "40 to 64 s" in finding.said
-    _, grace, instances, asynchronous = finding.fix.how.split("; ")
+    assert "40 to 64 s" in finding.message
+    _, grace, instances, asynchronous = finding.fix.advice.split("; ")
     assert all(text in grace for text in ("20 s", "replica's 10 to 34 s", "price: "))
     assert all(text in instances for text in ("3 instances", "replica's 0 s", "price: "))
     assert all(text in asynchronous for text in ("asynchronous", "replica's 0 s", "loses"))

@@ -116,10 +116,10 @@ class _DatabaseWriter:
             self._add_stale_page(content)
         return number
 
-    def _add_stale_page(self, like: bytes) -> None:
+    def _add_stale_page(self, template: bytes) -> None:
         """Add a free page that looks used and may claim the following pages as overflow."""
         number = self._next
-        head = bytearray(like[:PAGE])
+        head = bytearray(template[:PAGE])
         struct.pack_into("<Q", head, 0, number)
         struct.pack_into("<I", head, 12, self._random.choice([0, 1, 3, 2**31]))
         self._pages[number] = bytes(head)

@@ -36,7 +36,7 @@ class FakeKube:
     def get(self, path: str) -> dict[str, Any]:
         if self.silent:
             self.silent -= 1
-            raise KubeUnreachable("nobody answers")
+            raise KubeUnreachable("no response")
         pods = [pod("main-db-1", ready=self.ready), pod("main-db-2")]
         for member in pods:
             for container in member["status"]["containerStatuses"]:
@@ -47,14 +47,14 @@ class FakeKube:
     def execute(self, *_: object, **__: object) -> Iterator[FakePsql]:
         if self.crashed:
             self.crashed -= 1
-            yield FakePsql(lambda _: "", ends=True, ending=SourceFailed(f"psql in a/b: {self.refusal}"))
+            yield FakePsql(lambda _: "", ends=True, final_error=SourceFailed(f"psql in a/b: {self.refusal}"))
         else:
             rows = "".join(f"{row}\n" for row in self.rows)
             yield FakePsql(lambda marker: f"{rows}{marker} false 00000\n\n{marker}\n")
 
 
 @pytest.fixture(autouse=True)
-def _in_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def _no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cnpg_databases, "_PAUSE_SECONDS", 0.0)
 
 

@@ -9,13 +9,13 @@ from drkit.backup.sources.datastore import ELECTION_SECONDS, SNAPSHOT_SECONDS, S
 
 
 @pytest.mark.parametrize(
-    ("said", "seconds"),
+    ("stderr", "seconds"),
     [
         (f"s1: {NOT_HEALTHY}: connection refused", ELECTION_SECONDS),
         (f'k3s failed to take a snapshot: level=fatal msg="{BUSY}"', SNAPSHOT_SECONDS),
         ("s1: k3s failed to take a snapshot: no space left on device", 0.0),
     ],
 )
-def test_only_transient_failures_are_retried(said: str, seconds: float) -> None:
+def test_only_transient_failures_are_retried(stderr: str, seconds: float) -> None:
     """An election takes seconds and a k3s snapshot minutes, but a full disk stays full."""
-    assert ServerFailures(("s2: no way there", said)).retry_seconds == seconds
+    assert ServerFailures(("s2: no way there", stderr)).retry_seconds == seconds

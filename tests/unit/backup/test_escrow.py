@@ -77,7 +77,7 @@ def packed(contents: KeyMaterial) -> bytes:
 
 
 def test_every_secret_and_file_in_the_configuration_is_found() -> None:
-    found = {place.name for place in find_secret_references(parsed(FULL))}
+    found = {reference.name for reference in find_secret_references(parsed(FULL))}
     assert found == {
         "cluster.kubeconfig",
         "cluster.ssh.key",
@@ -97,18 +97,18 @@ def test_every_secret_and_file_in_the_configuration_is_found() -> None:
 
 
 def test_file_names_are_safe_and_unique() -> None:
-    found = assign_file_names(["clusters.new one.token", "clusters.new-one.token", "clusters.../../etc.token"])
-    assert list(found.values())[:2] == ["keys/clusters.new-one.token", "keys/clusters.new-one.token-2"]
-    assert all(path.count("/") == 1 and ".." not in path.replace("keys/", "", 1)[:2] for path in found.values())
+    file_names = assign_file_names(["clusters.new one.token", "clusters.new-one.token", "clusters.../../etc.token"])
+    assert list(file_names.values())[:2] == ["keys/clusters.new-one.token", "keys/clusters.new-one.token-2"]
+    assert all(path.count("/") == 1 and ".." not in path.replace("keys/", "", 1)[:2] for path in file_names.values())
 
 
 def test_rewritten_configuration_refers_to_bundle_files_and_keeps_comments() -> None:
     config = parsed(FULL)
-    files = {place.config_path: f"keys/{number}" for number, place in enumerate(find_secret_references(config))}
+    files = {reference.config_path: f"keys/{number}" for number, reference in enumerate(find_secret_references(config))}
     text = rewrite_config_paths(FULL, config, files)
     updated = parsed(text)
     assert {
-        place.config_path: str(getattr(place.value, "file", place.value)) for place in find_secret_references(updated)
+        reference.config_path: str(getattr(reference.value, "file", reference.value)) for reference in find_secret_references(updated)
     } == files
     assert updated.clusters["new one"].servers == ["a"]
     for comment in ("# the shop's", "# as it is called", "# the box", "# the second", "# the end"):
@@ -146,7 +146,7 @@ def test_bundle_is_a_reproducible_tar_archive() -> None:
         assert archive.getnames() == ["READ-ME-FIRST.txt", "drkit.yaml", "keys/a", "keys/b", "manifest.json"]
     opened = bundle.unpack_bundle(packed(material()))
     assert opened.files["keys/a"] == b"secret"
-    assert opened.manifest["missing"] == [{"name": "cluster.token", "why": "it is not set"}]
+    assert opened.manifest["missing"] == [{"name": "cluster.token", "reason": "it is not set"}]
 
 
 def hostile(name: str, kind: bytes = tarfile.REGTYPE, content: bytes = b"x") -> bytes:
@@ -217,9 +217,9 @@ def armored(content: bytes) -> str:
 
 
 @given(st.binary(min_size=1, max_size=600), st.sampled_from(["{}", "  {}  ", "\t{}", "> no\n{}\nat all"]))
-def test_paper_copy_is_read_despite_extra_text_and_spacing(content: bytes, around: str) -> None:
+def test_paper_copy_is_read_despite_extra_text_and_spacing(content: bytes, line_format: str) -> None:
     text = armored(content)
-    printed = "\n".join(around.format(line.replace(" ", "  ")) for line in paper_copy.encode_paper_lines(text))
+    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in paper_copy.encode_paper_lines(text))
     assert paper_copy.is_paper_copy(printed)
     assert paper_copy.decode_paper_lines(printed) == text
 

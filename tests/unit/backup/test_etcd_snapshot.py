@@ -56,9 +56,9 @@ def test_snapshot_status_is_independent_of_page_layout(
 ) -> None:
     buckets = {b"key": key_bucket(history), **{name: sorted(pairs.items()) for name, pairs in others.items()}}
     content = database(buckets, shape, random)
-    found = etcd_snapshot.fingerprint_snapshot(Trickle(snapshot(content)))
-    assert (found.revision, found.keys, found.hash, list(found.bootstrap)) == expected(buckets, history)
-    assert found.size == len(content)
+    fingerprint = etcd_snapshot.fingerprint_snapshot(Trickle(snapshot(content)))
+    assert (fingerprint.revision, fingerprint.keys, fingerprint.hash, list(fingerprint.bootstrap)) == expected(buckets, history)
+    assert fingerprint.size == len(content)
 
 
 SMALL = database(
@@ -95,10 +95,10 @@ def test_corruption_with_a_valid_checksum_neither_crashes_nor_hangs(at: int, byt
     hostile = SMALL[:at] + bytes_ + SMALL[at + len(bytes_) :]
     assume(len(hostile) == len(SMALL))
     try:
-        found = etcd_snapshot.fingerprint_snapshot(io.BytesIO(snapshot(hostile)))
+        fingerprint = etcd_snapshot.fingerprint_snapshot(io.BytesIO(snapshot(hostile)))
     except VerificationFailed:
         return
-    assert found.size <= len(SMALL)
+    assert fingerprint.size <= len(SMALL)
 
 
 def test_cyclic_page_tree_is_rejected() -> None:

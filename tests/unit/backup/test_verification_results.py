@@ -25,12 +25,12 @@ VAULT = VerifyResult("vault databases", ("is damaged",))
 
 def test_problem_persists_until_the_same_check_passes() -> None:
     """A repository check cannot clear a problem that only a restore detects."""
-    found = merge_known_problems({}, [SHOP, VAULT], OLD, deep=True)
-    assert found == {
+    problems = merge_known_problems({}, [SHOP, VAULT], OLD, deep=True)
+    assert problems == {
         "database/shop": KnownProblem("the dump ends early", OLD, deep=True),
         "vault databases": KnownProblem("is damaged", OLD, deep=True),
     }
-    shallow = merge_known_problems(found, [VerifyResult("vault databases")], NOW, deep=False)
+    shallow = merge_known_problems(problems, [VerifyResult("vault databases")], NOW, deep=False)
     assert shallow.keys() == {"database/shop"}
     assert (
         merge_known_problems(shallow, [VerifyResult("vault databases"), VerifyResult("database/shop")], NOW, deep=True)
@@ -39,10 +39,10 @@ def test_problem_persists_until_the_same_check_passes() -> None:
 
 
 def test_verifying_all_points_clears_problems_of_pruned_points() -> None:
-    found = merge_known_problems({}, [VAULT, SHOP], OLD, deep=False, point="P")
-    assert found.keys() == {"P vault databases", "P database/shop"}
-    assert merge_known_problems(found, [VerifyResult("vault databases")], NOW, deep=False, point="Q") == found
-    assert merge_known_problems(found, [VerifyResult("vault databases")], NOW, deep=False) == {}
+    problems = merge_known_problems({}, [VAULT, SHOP], OLD, deep=False, point="P")
+    assert problems.keys() == {"P vault databases", "P database/shop"}
+    assert merge_known_problems(problems, [VerifyResult("vault databases")], NOW, deep=False, point="Q") == problems
+    assert merge_known_problems(problems, [VerifyResult("vault databases")], NOW, deep=False) == {}
 
 
 def test_problems_are_stored_per_cluster_and_corrupt_files_ignored(
@@ -51,8 +51,8 @@ def test_problems_are_stored_per_cluster_and_corrupt_files_ignored(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     write_known_problems("docfast", {})
     assert not list(tmp_path.rglob("*.json"))
-    found = merge_known_problems({}, [SHOP], OLD, deep=True)
-    write_known_problems("docfast", found)
-    assert (read_known_problems("docfast"), read_known_problems("other")) == (found, {})
+    problems = merge_known_problems({}, [SHOP], OLD, deep=True)
+    write_known_problems("docfast", problems)
+    assert (read_known_problems("docfast"), read_known_problems("other")) == (problems, {})
     next(tmp_path.rglob("*.json")).write_text('{"database/shop": []}')
     assert read_known_problems("docfast") == {}

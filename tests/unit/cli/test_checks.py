@@ -10,7 +10,7 @@ DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 10000
 
 
 @pytest.mark.parametrize(
-    ("theirs", "bad", "said"),
+    ("theirs", "bad", "message"),
     [
         ("100.5", False, "clock is in sync"),
         ("103.0", False, "clock is in sync"),
@@ -20,10 +20,10 @@ DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 10000
         ("110.N", True, "clock is 10.0 s ahead of this machine"),
     ],
 )
-def test_clock_skew_allows_for_request_duration(theirs: str, bad: bool, said: str) -> None:
-    found = compute_skew(100.0, f"{theirs}\n", 101.0)
-    assert found is not None
-    assert (found.excessive, str(found)) == (bad, said)
+def test_clock_skew_allows_for_request_duration(theirs: str, bad: bool, message: str) -> None:
+    skew = compute_skew(100.0, f"{theirs}\n", 101.0)
+    assert skew is not None
+    assert (skew.excessive, str(skew)) == (bad, message)
 
 
 @pytest.mark.parametrize("theirs", ["", "date: invalid", "borg 1.4.0"])

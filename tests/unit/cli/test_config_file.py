@@ -58,7 +58,7 @@ TRICKY_TEXT = st.one_of(
     ),
 )
 MACHINES = st.lists(
-    st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), trouble=TRICKY_TEXT),
+    st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT),
     max_size=3,
 )
 POSTGRES = st.lists(
@@ -74,14 +74,14 @@ FOUND = st.builds(
         SshLogin, user=TRICKY_TEXT, key=st.just(Path("/a key")), port=st.one_of(st.none(), st.integers(1, 65535))
     ),
     machines=st.lists(
-        st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), trouble=TRICKY_TEXT),
+        st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT),
         max_size=3,
     ).map(tuple),
     postgres=st.lists(
         st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)),
         max_size=2,
     ).map(tuple),
-    pages=st.lists(st.builds(ProbedUrl, url=TRICKY_TEXT, answers=st.booleans(), said=TRICKY_TEXT), max_size=2).map(
+    health_urls=st.lists(st.builds(ProbedUrl, url=TRICKY_TEXT, healthy=st.booleans(), message=TRICKY_TEXT), max_size=2).map(
         tuple
     ),
     project=st.one_of(
@@ -98,7 +98,7 @@ FOUND = st.builds(
         ),
     ),
     vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
-    missing=st.lists(st.builds(FailedLookup, what=TRICKY_TEXT, why=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2).map(
+    missing=st.lists(st.builds(FailedLookup, subject=TRICKY_TEXT, reason=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2).map(
         tuple
     ),
 )
@@ -108,31 +108,31 @@ REFERENCE = DiscoveredCluster(
     SshLogin(key=Path("/etc/drkit/ssh-key")),
     (DiscoveredNode("k3s-mgr", "192.0.2.10", is_server=True), DiscoveredNode("k3s-w1", "192.0.2.11", is_server=False)),
     (DiscoveredPostgres("postgres/main-db", ("docfast",)),),
-    (ProbedUrl("https://docfast.example/", answers=True, said="HTTP 200"),),
+    (ProbedUrl("https://docfast.example/", healthy=True, message="HTTP 200"),),
     DiscoveredProject("cax11", "nbg1", "debian-12", "k3s-lb", "192.0.2.20", "k3s-net", ("docfast.example",)),
     "ssh://u1-sub1@box.example:23/./k3s",
 )
 
 
-def render_and_load(found: DiscoveredCluster) -> Config:
+def render_and_load(discovered: DiscoveredCluster) -> Config:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "drkit.yaml"
-        file.write_text(render_config(found), encoding="utf-8")
+        file.write_text(render_config(discovered), encoding="utf-8")
         return load_config(file)
 
 
 @given(FOUND)
-def test_arbitrary_names_render_a_valid_configuration(found: DiscoveredCluster) -> None:
-    config = render_and_load(found)
+def test_arbitrary_names_render_a_valid_configuration(discovered: DiscoveredCluster) -> None:
+    config = render_and_load(discovered)
     assert config.drills.allow == []
-    assert set(config.vaults) == ({"cluster", "databases"} if found.kubeconfig or found.machines else {"databases"})
-    servers = [machine for machine in found.machines if machine.is_server]
+    assert set(config.vaults) == ({"cluster", "databases"} if discovered.kubeconfig or discovered.machines else {"databases"})
+    servers = [machine for machine in discovered.machines if machine.is_server]
     expected = [(server.name, server.address) for server in servers]
     assert [(server.name, server.address) for server in config.cluster.servers] == [
         (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in expected
     ]
-    assert len(config.health) == sum(page.answers for page in found.pages)
-    assert bool(config.clusters) == (found.project is not None and bool(servers))
+    assert len(config.health) == sum(page.healthy for page in discovered.health_urls)
+    assert bool(config.clusters) == (discovered.project is not None and bool(servers))
 
 
 def test_configuration_reflects_the_discovered_cluster() -> None:
@@ -152,20 +152,20 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
     assert config.drills.token.env == "HCLOUD_TOKEN"
 
 
-@pytest.mark.parametrize("found", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
-def test_every_key_has_a_comment(found: DiscoveredCluster) -> None:
+@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+def test_every_key_has_a_comment(discovered: DiscoveredCluster) -> None:
     undocumented = [
-        line for line in render_config(found).splitlines() if line.partition("#")[0].strip() and "  # " not in line
+        line for line in render_config(discovered).splitlines() if line.partition("#")[0].strip() and "  # " not in line
     ]
     assert undocumented == []
 
 
-@pytest.mark.parametrize("found", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
-def test_commented_out_keys_can_be_enabled(found: DiscoveredCluster, tmp_path: Path) -> None:
-    lines = render_config(found).splitlines()
+@pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
+def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_path: Path) -> None:
+    lines = render_config(discovered).splitlines()
     block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
     file = tmp_path / "drkit.yaml"
-    file.write_text(render_config(found))
+    file.write_text(render_config(discovered))
     before, tried = load_config(file), 0
     for number, line in enumerate(lines[:block]):
         key = line.removeprefix("# ").split(":")[0].strip()
@@ -245,3 +245,10 @@ def test_health_urls_are_derived_from_valid_ingress_hosts() -> None:
     rules = [{"host": "a.example"}, {"host": "*.example"}, {"host": "b.example"}, {"host": "x/../y"}, {}, "nonsense"]
     ingress = {"spec": {"tls": [{"hosts": ["a.example"]}], "rules": rules}}
     assert ingress_urls([ingress]) == ("http://b.example/", "https://a.example/")
+
+
+def test_schema_describes_every_key() -> None:
+    schema = config_schema()
+    for name, section in {"Config": schema, **schema["$defs"]}.items():
+        for key, definition in section.get("properties", {}).items():
+            assert definition.get("description"), f"{name}.{key}"

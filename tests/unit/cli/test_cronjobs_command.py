@@ -22,26 +22,26 @@ REMOTE_VAULT = {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}, "schedule
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         ({"vaults": {"databases": {"url": "/srv/vault", "passphrase": {"env": "P"}, "schedule": "0 3 * * *"}}}, "url"),
         ({"vaults": {"databases": {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}}}}, "no backup is scheduled"),
         ({"vaults": {"databases": {**REMOTE_VAULT, "ssh": {"jump": "bastion"}}}}, "jump"),
     ],
 )
-def test_configuration_unusable_in_pods_is_rejected(change: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said):
+def test_configuration_unusable_in_pods_is_rejected(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
         render_tree(config(**change), "x", {}, {})
 
 
 def test_jobs_that_are_not_rendered_are_reported(tmp_path: Path) -> None:
     patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "coredns", "namespace": "kube-system"}}
-    more = {"patches": [patch], "clusters": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
-    (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(**more, databases=[])))
+    extra = {"patches": [patch], "clusters": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
+    (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(**extra, databases=[])))
     argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml")]
     report = json.loads(CliRunner().invoke(app, [*argv, "--json"]).stdout)
-    assert list(report["left_out"]) == ["backup/databases", "harden", "reap", "rehearsal"]
-    assert "cnpg: NAMESPACE/NAME" in report["left_out"]["backup/databases"]
+    assert list(report["unsupported"]) == ["backup/databases", "harden", "reap", "rehearsal"]
+    assert "cnpg: NAMESPACE/NAME" in report["unsupported"]["backup/databases"]
     result = CliRunner().invoke(app, [*argv, "--to", str(tmp_path / "out")])
     assert "NOT RENDERED: harden: run it on a host" in result.stdout
 

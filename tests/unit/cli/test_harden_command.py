@@ -39,7 +39,7 @@ patches:
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Yield an API server that has CoreDNS."""
     with memory_api() as server:
         server.resources += [LEASES, NODES]
@@ -48,13 +48,13 @@ def memory() -> Iterator[MemoryApi]:
         yield server
 
 
-def write_config(memory: MemoryApi, directory: Path, patches: str = PATCHES) -> Path:
+def write_config(api_server: MemoryApi, directory: Path, patches: str = PATCHES) -> Path:
     kubeconfig = {
         "apiVersion": "v1",
         "kind": "Config",
         "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
-        "clusters": [{"name": "c", "cluster": {"server": memory.url}}],
+        "clusters": [{"name": "c", "cluster": {"server": api_server.url}}],
         "users": [{"name": "u", "user": {"token": "of-the-test"}}],
     }
     (directory / "kubeconfig").write_text(json.dumps(kubeconfig), encoding="utf-8")
@@ -70,8 +70,8 @@ def run(file: Path, *args: str) -> tuple[int, dict[str, Any]]:
     return result.exit_code, json.loads(result.stdout)
 
 
-def test_plan_exits_with_23_until_patches_are_applied(memory: MemoryApi, tmp_path: Path) -> None:
-    file = write_config(memory, tmp_path)
+def test_plan_exits_with_23_until_patches_are_applied(api_server: MemoryApi, tmp_path: Path) -> None:
+    file = write_config(api_server, tmp_path)
     code, report = run(file, "--plan")
     assert (code, report["cluster"], report["plan"], report["drifted"]) == (23, "shop", True, 1)
     assert report["patches"][0]["change"]["fields"] == [
@@ -80,52 +80,52 @@ def test_plan_exits_with_23_until_patches_are_applied(memory: MemoryApi, tmp_pat
     code, report = run(file)
     assert (code, report["drifted"], report["patches"][0]["state"]) == (0, 0, "applied")
     assert [run(file, "--plan")[0], run(file)[0]] == [0, 0]
-    assert run(file)[1]["patches"][0]["state"] == "kept"
+    assert run(file)[1]["patches"][0]["state"] == "unchanged"
 
 
 def test_audit_reports_drift_until_patches_are_applied(
-    memory: MemoryApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    api_server: MemoryApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BORG", "of the test")
-    file = write_config(memory, tmp_path)
+    file = write_config(api_server, tmp_path)
 
     def lost() -> list[str]:
         result = CliRunner().invoke(app, ["audit", "--config", str(file), "--json", "--fail-on", "never"])
         found = json.loads(result.stdout)["findings"]
-        return [f"{finding['what']}: {finding['said']}" for finding in found if finding["id"] == "patches-drifted"]
+        return [f"{finding['subject']}: {finding['message']}" for finding in found if finding["id"] == "patches-drifted"]
 
     assert lost() == ["Deployment kube-system/coredns: differs from the declared patch: spec.replicas"]
     run(file)
     assert lost() == []
 
 
-def test_text_output_shows_changed_fields_and_conflicting_managers(memory: MemoryApi, tmp_path: Path) -> None:
-    file = write_config(memory, tmp_path)
+def test_text_output_shows_changed_fields_and_conflicting_managers(api_server: MemoryApi, tmp_path: Path) -> None:
+    file = write_config(api_server, tmp_path)
     result = CliRunner().invoke(app, ["harden", "--config", str(file), "--plan"])
     assert result.stdout == "Deployment kube-system/coredns: to be applied\n    spec.replicas: 1 -> 3\n"
-    assert memory.fields is not None
-    found = live_object(memory, DEPLOYMENTS, "coredns")
-    memory.fields.set((DEPLOYMENTS.path, "kube-system", "coredns"), "deploy@k3s-mgr", found)
+    assert api_server.fields is not None
+    live = live_object(api_server, DEPLOYMENTS, "coredns")
+    api_server.fields.set((DEPLOYMENTS.path, "kube-system", "coredns"), "deploy@k3s-mgr", live)
     result = CliRunner().invoke(app, ["harden", "--config", str(file)])
     assert result.exit_code == 3
     assert "take_over: true" in result.stdout
     assert "    set by deploy@k3s-mgr: .spec.replicas\n" in result.stdout
 
 
-def test_lease_blocks_applying_but_not_planning(memory: MemoryApi, tmp_path: Path) -> None:
-    file = write_config(memory, tmp_path)
+def test_lease_blocks_applying_but_not_planning(api_server: MemoryApi, tmp_path: Path) -> None:
+    file = write_config(api_server, tmp_path)
     timing = lease.LeaseTiming(renew_interval=0.1)
-    with lease.acquire_lease(connect(memory.access), "drill worker-down", timing=timing):
+    with lease.acquire_lease(connect(api_server.access), "drill worker-down", timing=timing):
         assert run(file, "--plan")[0] == 23
         code, report = run(file)
     assert code == 16
     assert "drill worker-down" in report["error"]["message"]
-    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
+    assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
     assert run(file)[0] == 0
 
 
-def test_no_patches_is_a_success(memory: MemoryApi, tmp_path: Path) -> None:
-    code, report = run(write_config(memory, tmp_path, ""))
+def test_no_patches_is_a_success(api_server: MemoryApi, tmp_path: Path) -> None:
+    code, report = run(write_config(api_server, tmp_path, ""))
     assert (code, report["patches"]) == (0, [])
 
 
@@ -142,10 +142,10 @@ spec: {template: {spec: {containers: [{name: coredns, image: "coredns:1"}]}}}
 """
 
 
-def test_owned_addon_gets_a_skip_file(memory: MemoryApi, tmp_path: Path) -> None:
+def test_owned_addon_gets_a_skip_file(api_server: MemoryApi, tmp_path: Path) -> None:
     directory = str(tmp_path)
     (tmp_path / "coredns.yaml").write_text("kind: Deployment\n", encoding="utf-8")
-    (coredns,) = load_owned_addons(memory, tmp_path)
+    (coredns,) = load_owned_addons(api_server, tmp_path)
 
     def states(name: str, *, dry_run: bool) -> list[str]:
         found = ensure_skip_files(
@@ -163,16 +163,16 @@ def test_owned_addon_gets_a_skip_file(memory: MemoryApi, tmp_path: Path) -> None
 
 
 def load_owned_addons(
-    memory: MemoryApi, directory: Path, patches: str = f"{PATCHES}  own: true\n"
+    api_server: MemoryApi, directory: Path, patches: str = f"{PATCHES}  own: true\n"
 ) -> tuple[OwnedAddon, ...]:
-    return find_owned_addons(load_config(write_config(memory, directory, patches)), connect(memory.access))
+    return find_owned_addons(load_config(write_config(api_server, directory, patches)), connect(api_server.access))
 
 
-def test_owned_addon_gets_a_replacement_manifest(memory: MemoryApi, tmp_path: Path) -> None:
-    directory, api = tmp_path / "manifests", connect(memory.access)
+def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path: Path) -> None:
+    directory, api = tmp_path / "manifests", connect(api_server.access)
     directory.mkdir()
     (directory / "coredns.yaml").write_text(COREDNS, encoding="utf-8")
-    live = live_object(memory, DEPLOYMENTS, "coredns")
+    live = live_object(api_server, DEPLOYMENTS, "coredns")
     live["metadata"]["annotations"] = {
         "objectset.rio.cattle.io/applied": "H4sI",
         "deployment.kubernetes.io/revision": "3",
@@ -183,7 +183,7 @@ def test_owned_addon_gets_a_replacement_manifest(memory: MemoryApi, tmp_path: Pa
         (result,) = ensure_manifests([LocalNode("k3s-mgr")], found, api, dry_run=dry_run, directory=str(directory))
         return result
 
-    found, manifest = load_owned_addons(memory, tmp_path), directory / "drkit-coredns.yaml"
+    found, manifest = load_owned_addons(api_server, tmp_path), directory / "drkit-coredns.yaml"
     assert take_over(found, dry_run=True).state == DRIFTED
     assert not manifest.exists()
     assert take_over(found).state == APPLIED
@@ -195,7 +195,7 @@ def test_owned_addon_gets_a_replacement_manifest(memory: MemoryApi, tmp_path: Pa
     assert take_over(found, dry_run=True).state == UNCHANGED
     # A changed patch changes the manifest.
     assert (
-        take_over(load_owned_addons(memory, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True).state
+        take_over(load_owned_addons(api_server, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True).state
         == DRIFTED
     )
     # A new packaged manifest after an upgrade is reported but not adopted.
@@ -203,8 +203,8 @@ def test_owned_addon_gets_a_replacement_manifest(memory: MemoryApi, tmp_path: Pa
     assert (take_over(found).state, "has changed: to adopt it" in take_over(found).note) == (UNCHANGED, True)
 
 
-def test_object_missing_from_the_packaged_manifest_cannot_be_owned(memory: MemoryApi, tmp_path: Path) -> None:
-    found, api = load_owned_addons(memory, tmp_path), connect(memory.access)
+def test_object_missing_from_the_packaged_manifest_cannot_be_owned(api_server: MemoryApi, tmp_path: Path) -> None:
+    found, api = load_owned_addons(api_server, tmp_path), connect(api_server.access)
     for text, message in (
         (COREDNS.replace("Deployment", "DaemonSet"), "Deployment kube-system coredns"),
         ("{", "not a valid manifest"),
@@ -215,9 +215,9 @@ def test_object_missing_from_the_packaged_manifest_cannot_be_owned(memory: Memor
         assert not (tmp_path / "drkit-coredns.yaml").exists()
 
 
-def test_addon_name_comes_from_the_k3s_annotation(memory: MemoryApi, tmp_path: Path) -> None:
-    assert [addon.name for addon in load_owned_addons(memory, tmp_path)] == ["coredns"]
-    annotations = live_object(memory, DEPLOYMENTS, "coredns")["metadata"].setdefault("annotations", {})
+def test_addon_name_comes_from_the_k3s_annotation(api_server: MemoryApi, tmp_path: Path) -> None:
+    assert [addon.name for addon in load_owned_addons(api_server, tmp_path)] == ["coredns"]
+    annotations = live_object(api_server, DEPLOYMENTS, "coredns")["metadata"].setdefault("annotations", {})
     for name in ("dns", "drkit-dns"):
         annotations["objectset.rio.cattle.io/owner-name"] = name
-        assert [addon.name for addon in load_owned_addons(memory, tmp_path)] == ["dns"]
+        assert [addon.name for addon in load_owned_addons(api_server, tmp_path)] == ["dns"]

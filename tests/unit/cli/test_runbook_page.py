@@ -87,8 +87,8 @@ def test_ambiguous_example_names_are_filled_by_context(config: Config) -> None:
     assert "kubectl -n data get pods -l cnpg.io/cluster=shop-db," in text
     assert "-c postgres -- psql -c 'alter database orders rename to orders_damaged'" in text
     assert "drkit restore --to alive --only database/data/shop-db/orders --at <time>" in text
-    beside = fill_page(PAGES["restore-to-namespace"], collect_user_names(config, [NEWEST])).text
-    assert "--only manifests/web/Secret --namespace web=web-before" in beside
+    page_text = fill_page(PAGES["restore-to-namespace"], collect_user_names(config, [NEWEST])).text
+    assert "--only manifests/web/Secret --namespace web=web-before" in page_text
     hosts = fill_page(PAGES["private-cluster"], collect_user_names(config, [NEWEST])).text
     assert "servers: [{name: r-1, address: 203.0.113.20}]" in hosts
     assert "jump: me@bastion.example" in hosts
@@ -190,4 +190,4 @@ def test_the_pages_are_in_the_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with zipfile.ZipFile(tmp_path / build_wheel(str(tmp_path))) as wheel:
         inside = set(wheel.namelist())
     assert {f"drkit/runbooks/{situation}.md" for situation in PAGES} <= inside
-    assert "drkit/cli/runbook_page.css" in inside
+    assert "drkit/audit/runbook_page.css" in inside

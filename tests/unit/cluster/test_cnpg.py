@@ -60,7 +60,7 @@ def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
 
 
 @pytest.mark.parametrize(
-    ("found", "pods", "said"),
+    ("found", "pods", "message"),
     [
         ({}, [pod("main-db-1")], "no primary yet"),
         (cluster(target="main-db-2"), [pod("main-db-1")], "changing from main-db-1 to main-db-2"),
@@ -69,8 +69,8 @@ def test_chosen_instance_stays_valid_when_another_becomes_ready() -> None:
         (cluster(), [{"metadata": {"name": "main-db-1"}, "status": {}}], "main-db-1 is not ready"),
     ],
 )
-def test_no_instance_is_chosen_during_failover(found: dict[str, Any], pods: list[dict[str, Any]], said: str) -> None:
-    assert said in str(choose_instance(MAIN, found, pods, "primary"))
+def test_no_instance_is_chosen_during_failover(found: dict[str, Any], pods: list[dict[str, Any]], message: str) -> None:
+    assert message in str(choose_instance(MAIN, found, pods, "primary"))
 
 
 def test_only_queries_are_wrapped_to_return_json() -> None:
@@ -86,8 +86,8 @@ def test_rows_are_decoded_to_python_values() -> None:
 class FakePsql:
     """An ``Execution`` that writes scripted psql output to a pipe."""
 
-    def __init__(self, answer: Callable[[str], str], *, ends: bool = False, ending: SourceFailed | None = None) -> None:
-        self._answer, self._ends, self._ending = answer, ends, ending
+    def __init__(self, answer: Callable[[str], str], *, ends: bool = False, final_error: SourceFailed | None = None) -> None:
+        self._answer, self._ends, self._final_error = answer, ends, final_error
         self._reading, self._writing = os.pipe()
 
     def fileno(self) -> int:
@@ -105,37 +105,37 @@ class FakePsql:
         os.close(self._writing)
 
     def finish(self) -> None:
-        if self._ending is not None:
-            raise self._ending
+        if self._final_error is not None:
+            raise self._final_error
 
 
 def test_statement_error_has_server_message_and_sqlstate() -> None:
     running = FakePsql(lambda marker: f'{marker} true 42P01\nrelation "a\nb" is not there\n{marker}\n')
     with pytest.raises(StatementFailed, match="is not there") as failed:
-        PsqlSession(running, running.abort, running.abort).execute("select 1")
+        PsqlSession(running, running.abort).execute("select 1")
     assert failed.value.sqlstate == "42P01"
 
 
 def test_rows_are_read_up_to_the_marker() -> None:
     running = FakePsql(lambda marker: f'{{"a":1}}\n{{"a":2}}\n{marker} false 00000\n\n{marker}\n')
-    session = PsqlSession(running, running.abort, running.abort)
+    session = PsqlSession(running, running.abort)
     assert session.execute("select a").fetchall() == [(1,), (2,)]
     assert session.execute("select a").fetchone() == (1,)
 
 
 def test_psql_exit_fails_the_statement() -> None:
-    running = FakePsql(lambda _: '{"a":1}\n', ends=True, ending=SourceFailed("psql in a/b: it ended with status 2"))
+    running = FakePsql(lambda _: '{"a":1}\n', ends=True, final_error=SourceFailed("psql in a/b: it ended with status 2"))
     with pytest.raises(StatementFailed, match="status 2") as failed:
-        PsqlSession(running, running.abort, running.abort).execute("select 1")
+        PsqlSession(running, running.abort).execute("select 1")
     assert not failed.value.lost
 
 
-@pytest.mark.parametrize("ending", [None, SourceFailed("the connection was lost", transient=True)])
-def test_unexplained_end_of_psql_counts_as_lost_connection(ending: SourceFailed | None) -> None:
+@pytest.mark.parametrize("final_error", [None, SourceFailed("the connection was lost", transient=True)])
+def test_unexplained_end_of_psql_counts_as_lost_connection(final_error: SourceFailed | None) -> None:
     """When a node loses power, the API reports a successful exit."""
-    running = FakePsql(lambda _: "", ends=True, ending=ending)
+    running = FakePsql(lambda _: "", ends=True, final_error=final_error)
     with pytest.raises(StatementFailed) as failed:
-        PsqlSession(running, running.abort, running.abort).execute("select 1")
+        PsqlSession(running, running.abort).execute("select 1")
     assert failed.value.lost
 
 
@@ -163,10 +163,10 @@ def test_claims_of_backed_up_clusters_are_not_reported() -> None:
 def test_uncovered_volume_names_its_workload() -> None:
     owner = {"kind": "ReplicaSet", "name": "web-1", "controller": True}
     mounting = {"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "files"}}, {"name": "e"}]}}
-    alone = {"spec": {"volumes": [{"name": "d", "ephemeral": {}}]}}
+    ephemeral_pod = {"spec": {"volumes": [{"name": "d", "ephemeral": {}}]}}
     pods = [
         {"metadata": {"name": "web-1-x", "namespace": "app", "ownerReferences": [owner]}, **mounting},
-        {"metadata": {"name": "alone", "namespace": "app"}, **alone},
+        {"metadata": {"name": "alone", "namespace": "app"}, **ephemeral_pod},
     ]
     templates = {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}
     sets = [{"metadata": {"name": "queue", "namespace": "app"}, "spec": templates}]
@@ -226,4 +226,4 @@ def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("drkit.postgres.sql_session._MAX_ROW_BYTES", 100)
     running = FakePsql(lambda _: "x" * 1000, ends=True)
     with pytest.raises(StatementFailed, match="more than 100 bytes"):
-        PsqlSession(running, running.abort, running.abort).scan([TableScan(statement="copy t to '/dev/null'")])
+        PsqlSession(running, running.abort).scan(TableScan(statement="copy t to '/dev/null'"))

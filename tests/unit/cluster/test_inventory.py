@@ -31,16 +31,16 @@ def test_servers_are_found_by_role_and_public_addresses_preferred() -> None:
 
 def test_configuration_overrides_the_api() -> None:
     configured = [Server(name="first", address="10.0.0.2")]
-    found = merge_members(configured, LISTED)
-    assert [member.name for member in found] == ["first", "w1", "w2"]
+    members = merge_members(configured, LISTED)
+    assert [member.name for member in members] == ["first", "w1", "w2"]
     assert merge_members([Server(name="mgr", address="203.0.113.1")], LISTED)[0].address == "203.0.113.1"
     assert merge_members([Server(name="mgr")], LISTED)[0].address == "10.0.0.2"
 
 
 def test_servers_missing_from_the_configuration_are_found() -> None:
     later = [*LISTED, node("mgr-2", server=True, InternalIP="10.0.0.7")]
-    found = merge_members([Server(name="mgr", address="203.0.113.1")], later)
-    assert [(member.name, member.is_server) for member in found] == [
+    members = merge_members([Server(name="mgr", address="203.0.113.1")], later)
+    assert [(member.name, member.is_server) for member in members] == [
         ("mgr", True),
         ("mgr-2", True),
         ("w1", False),

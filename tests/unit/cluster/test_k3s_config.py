@@ -34,8 +34,8 @@ def test_precedence_is_command_line_files_environment() -> None:
         f"{DROP_INS}/10-a.yaml": b"token: from-part\n",
         f"{DROP_INS}/9-b.yaml": b"token: from-last-part\n",
     }
-    found = parse_settings(files)
-    assert found == K3sSettings(
+    parsed = parse_settings(files)
+    assert parsed == K3sSettings(
         data_directory="/from/unit",
         cafile="/line/ca",
         keyfile="/file/key",
@@ -89,9 +89,9 @@ def test_ordinary_aliases_are_accepted() -> None:
 
 
 def test_token_and_datastore_password_are_hidden() -> None:
-    found = parse_settings({CONFIG: b"token: tok-12345\ndatastore-endpoint: postgres://u:pass-67890@h/db\n"})
-    assert "tok-12345" not in repr(found)
-    assert "pass-67890" not in repr(found)
+    parsed = parse_settings({CONFIG: b"token: tok-12345\ndatastore-endpoint: postgres://u:pass-67890@h/db\n"})
+    assert "tok-12345" not in repr(parsed)
+    assert "pass-67890" not in repr(parsed)
     assert mask("said: tok-12345") == "said: ***"
 
 
@@ -105,7 +105,7 @@ POSTGRES = K3sSettings(endpoint="postgres://k3s@db/kine")
 
 
 @pytest.mark.parametrize(
-    ("found", "kind"),
+    ("inspection", "kind"),
     [
         (datastore_files(sqlite=True), DatastoreType.SQLITE),
         (datastore_files(etcd=True), DatastoreType.EMBEDDED_ETCD),
@@ -118,13 +118,13 @@ POSTGRES = K3sSettings(endpoint="postgres://k3s@db/kine")
         ),
     ],
 )
-def test_detected_datastore_is_the_one_k3s_uses(found: ServerInspection, kind: DatastoreType) -> None:
+def test_detected_datastore_is_the_one_k3s_uses(inspection: ServerInspection, kind: DatastoreType) -> None:
     """An etcd database on disk takes precedence over any setting."""
-    assert detect_datastore(found) is kind
+    assert detect_datastore(inspection) is kind
 
 
 @pytest.mark.parametrize(
-    ("found", "said"),
+    ("inspection", "message"),
     [
         (datastore_files(), "no datastore found in /var/lib/rancher/k3s/server/db"),
         (datastore_files(sqlite=True, configured=K3sSettings(cluster_init=True)), "configured for etcd"),
@@ -137,9 +137,9 @@ def test_detected_datastore_is_the_one_k3s_uses(found: ServerInspection, kind: D
         (datastore_files(configured=K3sSettings(endpoint="nonsense")), "not supported"),
     ],
 )
-def test_missing_or_unsupported_datastore_is_an_error(found: ServerInspection, said: str) -> None:
-    with pytest.raises(SourceFailed, match=said):
-        detect_datastore(found)
+def test_missing_or_unsupported_datastore_is_an_error(inspection: ServerInspection, message: str) -> None:
+    with pytest.raises(SourceFailed, match=message):
+        detect_datastore(inspection)
 
 
 @pytest.mark.parametrize(

@@ -205,7 +205,7 @@ def test_unusable_settings_are_reported(tmp_path: Path, changed: dict[str, Any],
 @pytest.mark.parametrize(
     "text",
     ["", "[]", "a: b: c", "\0", "current-context: [", "&a [*a]", "[" * 10_000, "#" * 5_000_000],
-    ids=["empty", "list", "no-yaml", "control", "open", "itself", "deep", "large"],
+    ids=["empty", "list", "invalid-yaml", "control-character", "unclosed", "recursive", "deep", "large"],
 )
 def test_malformed_file_is_rejected(tmp_path: Path, text: str) -> None:
     file = tmp_path / "kubeconfig"

@@ -64,7 +64,7 @@ def test_patches_of_the_audit_are_valid() -> None:
         finding.fix
         for case in CASES
         for finding in rule_findings(broken_cluster(case), case.rule)
-        if finding.fix.by == "apply"
+        if finding.fix.patch_kind == "apply"
     ]
     assert len(fixes) > 20
     assert [violation for fix in fixes for violation in violations(dict(fix.patch), partial=True)] == []

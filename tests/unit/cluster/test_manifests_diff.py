@@ -163,9 +163,9 @@ def _subject(namespace: str, name: str) -> dict[str, str]:
     return {"kind": "ServiceAccount", "namespace": namespace, "name": name}
 
 
-@pytest.mark.parametrize("odd", [None, 3, "x", [], {}, [1], [{"clientConfig": 3}], {"a": None}])
-def test_malformed_objects_get_a_phase(odd: Any) -> None:
-    fields = {"spec": odd, "rules": odd, "webhooks": odd, "subjects": odd, "roleRef": odd}
+@pytest.mark.parametrize("malformed", [None, 3, "x", [], {}, [1], [{"clientConfig": 3}], {"a": None}])
+def test_malformed_objects_get_a_phase(malformed: Any) -> None:
+    fields = {"spec": malformed, "rules": malformed, "webhooks": malformed, "subjects": malformed, "roleRef": malformed}
     found = [_object(kind, "a", **fields) for kind in (_CRD, _ROLES, _BINDINGS, _WEBHOOKS, DEPLOYMENTS)]
     operators = apply_order.detect_operators(found)
     assert all(
@@ -174,11 +174,11 @@ def test_malformed_objects_get_a_phase(odd: Any) -> None:
 
 
 def test_dry_run_reports_rejected_and_untried_objects() -> None:
-    with memory_api() as memory:
+    with memory_api() as api_server:
         config_maps = [_object(CONFIG_MAPS, f"map-{number}") for number in range(200)]
-        memory.fail("map-7\\?", status=422)
+        api_server.fail("map-7\\?", status=422)
         result = dry_run_objects(
-            connect(memory.access),
+            connect(api_server.access),
             [*config_maps, _object(resource("things", "Thing", "example.com"), "x"), _object(CONFIG_MAPS, "..")],
         )
         assert result.accepted == 199
@@ -187,8 +187,8 @@ def test_dry_run_reports_rejected_and_untried_objects() -> None:
             ("..", "v1/configmaps"),
         ]
         assert [obj.kind for obj in result.skipped] == ["example.com/v1/things"]
-        assert memory.objects.get(CONFIG_MAPS.path, []) == []
-        assert all("dryRun=All" in request for request in memory.requests if not request.startswith("GET"))
+        assert api_server.objects.get(CONFIG_MAPS.path, []) == []
+        assert all("dryRun=All" in request for request in api_server.requests if not request.startswith("GET"))
 
 
 def test_dry_run_fails_if_the_api_is_unreachable() -> None:

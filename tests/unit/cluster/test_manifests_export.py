@@ -14,7 +14,6 @@ import yaml
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
-from drkit.cluster.manifests import export as exporting
 from drkit.cluster.manifests import list_objects, read_export
 from drkit.cluster.manifests.read_export import extract_export
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
@@ -91,7 +90,7 @@ def test_objects_are_exported_both_stripped_and_raw(api: MemoryApi) -> None:
     kind = result.details["kinds"]["core/configmaps"]
     assert (kind["listed"], kind["objects"], kind["resource_version"]) == (2, 1, "1000")
     assert result.details["versions"] == {"kubernetes": "v1.34.4+memory"}
-    assert result.details["lacking"] == {}
+    assert result.details["unreadable"] == {}
     assert json.loads(result.files["index.json"]) == result.details
 
 
@@ -136,7 +135,7 @@ def test_list_with_mixed_resource_versions_is_rejected(api: MemoryApi) -> None:
 
     api.on_request = change
     result = export(api)
-    assert "different resource versions" in result.details["lacking"]["v1/configmaps"]
+    assert "different resource versions" in result.details["unreadable"]["v1/configmaps"]
     assert "core/configmaps" not in result.details["kinds"]
 
 
@@ -146,29 +145,29 @@ def test_list_restarts_are_bounded(api: MemoryApi) -> None:
     fault = api.fail("continue=500", status=410, times=1000)
     result = export(api)
     assert fault.seen == list_objects.ATTEMPTS
-    assert list(result.details["lacking"]) == ["v1/configmaps"]
+    assert list(result.details["unreadable"]) == ["v1/configmaps"]
     assert [obj["metadata"]["name"] for obj in result.raw] == ["s"]
 
 
-@pytest.mark.parametrize(("status", "said"), [(403, "told to fail"), (500, "500"), (429, "429")])
-def test_failing_kind_is_reported_and_the_others_exported(api: MemoryApi, status: int, said: str) -> None:
+@pytest.mark.parametrize(("status", "message"), [(403, "injected failure"), (500, "500"), (429, "429")])
+def test_failing_kind_is_reported_and_the_others_exported(api: MemoryApi, status: int, message: str) -> None:
     _add_config_maps(api, 3)
     api.fail("/secrets", status=status, times=1000)
     result = export(api)
-    assert said in result.details["lacking"]["v1/secrets"]
+    assert message in result.details["unreadable"]["v1/secrets"]
     assert len(result.raw) == 3
 
 
 def test_unavailable_aggregated_api_is_reported(api: MemoryApi) -> None:
     api.stale["metrics.example.com/v1"] = "no endpoints available"
-    assert "no endpoints" in export(api).details["lacking"]["metrics.example.com/v1"]
+    assert "no endpoints" in export(api).details["unreadable"]["metrics.example.com/v1"]
 
 
 def test_metrics_apis_are_ignored(api: MemoryApi) -> None:
     api.stale["metrics.k8s.io/v1beta1"] = api.stale["custom.metrics.k8s.io/v1beta2"] = "no endpoints available"
     api.add(CONFIG_MAPS, config_map("a"))
     first = export(api)
-    assert first.details["lacking"] == {}
+    assert first.details["unreadable"] == {}
     api.stale.clear()
     usage = resource("pods", "PodMetrics", "metrics.k8s.io", "v1beta1")
     api.resources.append(usage)
@@ -183,14 +182,14 @@ def test_restarting_server_is_awaited(api: MemoryApi) -> None:
     api.on_request = lambda path: setattr(down, "times", 3 * ATTEMPTS) if "/secrets" in path else None
     result = export(api)
     assert down.seen == 3 * ATTEMPTS
-    assert result.details["lacking"] == {}
+    assert result.details["unreadable"] == {}
     assert len(result.raw) == 4
 
 
 def test_remaining_kinds_are_skipped_once_the_server_is_unreachable(
     api: MemoryApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exporting, "_RESTART_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.cluster.manifests.export._RESTART_SECONDS", 0.0)
     for number in range(50):
         api.resources.append(resource(f"kinds{number}", f"Kind{number}", f"g{number}.example.com"))
     _add_config_maps(api, 3)
@@ -200,7 +199,7 @@ def test_remaining_kinds_are_skipped_once_the_server_is_unreachable(
     api.on_request = lambda path: setattr(versions, "times", 10_000) if "/apis/g" in path else None
     result = export(api)
     assert len(result.raw) == 3
-    assert len(result.details["lacking"]) == 54
+    assert len(result.details["unreadable"]) == 54
     assert len(api.requests) - requests_before < 120
 
 
@@ -236,13 +235,13 @@ def test_list_with_an_unnamed_object_is_rejected(api: MemoryApi, item: Object) -
     _add_config_maps(api, 1)
     api.add(ROLES, item)
     result = export(api)
-    assert list(result.details["lacking"]) == ["rbac.authorization.k8s.io/v1/clusterroles"]
+    assert list(result.details["unreadable"]) == ["rbac.authorization.k8s.io/v1/clusterroles"]
 
 
 def test_list_with_a_duplicate_object_is_rejected(api: MemoryApi) -> None:
     _add_config_maps(api, 1)
     api.add(ROLES, {"metadata": {"name": "a"}}, {"metadata": {"name": "a"}})
-    assert "twice" in export(api).details["lacking"]["rbac.authorization.k8s.io/v1/clusterroles"]
+    assert "twice" in export(api).details["unreadable"]["rbac.authorization.k8s.io/v1/clusterroles"]
 
 
 def test_kind_served_by_two_groups_is_exported_once(api: MemoryApi) -> None:

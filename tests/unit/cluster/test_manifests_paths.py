@@ -15,9 +15,9 @@ _names = st.one_of(
 
 
 @given(_names, _names)
-def test_paths_are_safe_and_unique_even_ignoring_case(one: str, other: str) -> None:
-    files = [list_objects.manifest_path(KIND, "", name) for name in (one, other)]
-    assert (files[0].lower() == files[1].lower()) == (one == other)
+def test_paths_are_safe_and_unique_even_ignoring_case(first: str, second: str) -> None:
+    files = [list_objects.manifest_path(KIND, "", name) for name in (first, second)]
+    assert (files[0].lower() == files[1].lower()) == (first == second)
     for path in files:
         assert path.isascii()
         assert path.isprintable()

@@ -158,7 +158,7 @@ def _owned(*, controller: bool) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("group", "plural", "skipped", "kept"),
+    ("group", "plural", "skipped", "exported"),
     [
         ("", "pods", _object("v1", "Pod", _owned(controller=True)), _object("v1", "Pod", _owned(controller=False))),
         (
@@ -237,10 +237,10 @@ def _owned(*, controller: bool) -> dict[str, Any]:
     ],
 )
 def test_generated_objects_are_skipped_and_user_objects_applied(
-    group: str, plural: str, skipped: Object, kept: Object
+    group: str, plural: str, skipped: Object, exported: Object
 ) -> None:
     assert _reason(group, plural, skipped)
-    assert not _reason(group, plural, kept)
+    assert not _reason(group, plural, exported)
 
 
 def test_read_only_kinds_are_skipped() -> None:

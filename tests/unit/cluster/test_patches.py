@@ -78,14 +78,14 @@ def patches(*declared: dict[str, Any]) -> list[Any]:
     return TypeAdapter(list[Patch]).validate_python(declared)
 
 
-def replicas_patch(replicas: int = 3, name: str = "coredns", **own: Any) -> dict[str, Any]:
+def replicas_patch(replicas: int = 3, name: str = "coredns", **overrides: Any) -> dict[str, Any]:
     """Return a patch that sets the replicas of a Deployment."""
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
         "metadata": {"namespace": "kube-system", "name": name},
         "spec": {"replicas": replicas},
-        **own,
+        **overrides,
     }
 
 
@@ -98,7 +98,7 @@ BUDGET = {
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Yield an API server that has CoreDNS and tracks field ownership."""
     with memory_api() as server:
         server.resources += [BUDGETS, CHART_CONFIGS, POOLERS]
@@ -110,51 +110,51 @@ def memory() -> Iterator[MemoryApi]:
 
 
 @pytest.fixture
-def api(memory: MemoryApi) -> HttpApi:
-    return connect(memory.access)
+def api(api_server: MemoryApi) -> HttpApi:
+    return connect(api_server.access)
 
 
-def live_object(memory: MemoryApi, kind: Resource, name: str) -> Object:
-    return next(obj for obj in memory.objects[kind.path] if obj["metadata"]["name"] == name)
+def live_object(api_server: MemoryApi, kind: Resource, name: str) -> Object:
+    return next(obj for obj in api_server.objects[kind.path] if obj["metadata"]["name"] == name)
 
 
-def set_field_manager(memory: MemoryApi, manager: str, name: str = "coredns") -> None:
+def set_field_manager(api_server: MemoryApi, manager: str, name: str = "coredns") -> None:
     """Make ``manager`` the owner of all fields of a Deployment."""
-    assert memory.fields is not None
-    found = live_object(memory, DEPLOYMENTS, name)
-    memory.fields.set((DEPLOYMENTS.path, found["metadata"]["namespace"], name), manager, found)
+    assert api_server.fields is not None
+    live = live_object(api_server, DEPLOYMENTS, name)
+    api_server.fields.set((DEPLOYMENTS.path, live["metadata"]["namespace"], name), manager, live)
 
 
-def test_drift_is_detected_and_fixed(memory: MemoryApi, api: HttpApi) -> None:
-    declared, before = patches(replicas_patch()), deepcopy(memory.objects)
+def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> None:
+    declared, before = patches(replicas_patch()), deepcopy(api_server.objects)
     (found,) = check_patches(api, declared)
     assert (found.state, found.subject, found.fields) == (DRIFTED, "Deployment kube-system/coredns", ("spec.replicas",))
-    assert memory.objects == before
-    (done,) = apply_declared_patches(api, declared)
-    assert (done.state, done.fields) == (APPLIED, ("spec.replicas",))
-    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
+    assert api_server.objects == before
+    (applied,) = apply_declared_patches(api, declared)
+    assert (applied.state, applied.fields) == (APPLIED, ("spec.replicas",))
+    assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
     assert (
-        live_object(memory, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"] == "coredns:1"
+        live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"] == "coredns:1"
     )
     assert [result.state for result in (*check_patches(api, declared), *apply_declared_patches(api, declared))] == [
         UNCHANGED,
         UNCHANGED,
     ]
-    json.dumps(done.as_json())
+    json.dumps(applied.as_json())
 
 
-def test_patches_applied_by_another_process_need_no_change(memory: MemoryApi, api: HttpApi) -> None:
+def test_patches_applied_by_another_process_need_no_change(api_server: MemoryApi, api: HttpApi) -> None:
     declared = patches(replicas_patch(), {**BUDGET, "create": True})
     check_patches(api, declared)
-    assert [result.state for result in apply_declared_patches(connect(memory.access), declared)] == [APPLIED, APPLIED]
+    assert [result.state for result in apply_declared_patches(connect(api_server.access), declared)] == [APPLIED, APPLIED]
     assert [result.state for result in apply_declared_patches(api, declared)] == [UNCHANGED, UNCHANGED]
 
 
-def test_forced_overwrite_is_detected_as_drift(memory: MemoryApi, api: HttpApi) -> None:
+def test_forced_overwrite_is_detected_as_drift(api_server: MemoryApi, api: HttpApi) -> None:
     """k3s overwrites the objects that it deploys in this way."""
     declared = patches(replicas_patch(take_over=True))
     apply_declared_patches(api, declared)
-    connect(memory.access).apply(
+    connect(api_server.access).apply(
         f"{DEPLOYMENTS.path.removesuffix('/deployments')}/namespaces/kube-system/deployments/coredns",
         deployment("kube-system", "coredns"),
         dry_run=False,
@@ -163,33 +163,33 @@ def test_forced_overwrite_is_detected_as_drift(memory: MemoryApi, api: HttpApi) 
     (found,) = check_patches(api, declared)
     assert (found.state, found.owners) == (DRIFTED, "deploy@k3s-mgr: .spec.replicas")
     assert apply_declared_patches(api, declared)[0].state == APPLIED
-    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
+    assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
 
 
-def test_fields_of_other_managers_conflict_without_take_over(memory: MemoryApi, api: HttpApi) -> None:
-    set_field_manager(memory, "kubectl-scale")
+def test_fields_of_other_managers_conflict_without_take_over(api_server: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(api_server, "kubectl-scale")
     for found in (
         *check_patches(api, patches(replicas_patch())),
         *apply_declared_patches(api, patches(replicas_patch())),
     ):
         assert (found.state, found.owners) == (CONFLICT, "kubectl-scale: .spec.replicas")
         assert found.fields == ("spec.replicas",)
-    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
+    assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
 
 
-def test_fields_applied_by_a_restore_do_not_conflict(memory: MemoryApi, api: HttpApi) -> None:
-    set_field_manager(memory, "drkit")
+def test_fields_applied_by_a_restore_do_not_conflict(api_server: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(api_server, "drkit")
     assert apply_declared_patches(api, patches(replicas_patch()))[0].state == APPLIED
 
 
-def test_restore_takes_over_fields_and_fails_on_missing_objects(memory: MemoryApi, api: HttpApi) -> None:
-    set_field_manager(memory, "deploy@k3s-mgr")
+def test_restore_takes_over_fields_and_fails_on_missing_objects(api_server: MemoryApi, api: HttpApi) -> None:
+    set_field_manager(api_server, "deploy@k3s-mgr")
     assert reapply_patches(api, patches(replicas_patch())) == ["Deployment kube-system/coredns"]
     with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment kube-system/absent: object not found"):
         reapply_patches(api, patches(replicas_patch(), replicas_patch(name="absent")))
 
 
-def test_missing_object_is_created_only_with_create(memory: MemoryApi, api: HttpApi) -> None:
+def test_missing_object_is_created_only_with_create(api_server: MemoryApi, api: HttpApi) -> None:
     assert [(result.state, result.reason) for result in apply_declared_patches(api, patches(BUDGET))] == [
         (REFUSED, "object not found")
     ]
@@ -198,12 +198,12 @@ def test_missing_object_is_created_only_with_create(memory: MemoryApi, api: Http
     assert found.change is not None
     assert found.change.change == "added"
     assert apply_declared_patches(api, patches({**BUDGET, "create": True}))[0].state == APPLIED
-    assert "create" not in live_object(memory, BUDGETS, "coredns")
+    assert "create" not in live_object(api_server, BUDGETS, "coredns")
 
 
-def test_chart_values_become_a_helm_chart_config(memory: MemoryApi, api: HttpApi) -> None:
+def test_chart_values_become_a_helm_chart_config(api_server: MemoryApi, api: HttpApi) -> None:
     apply_declared_patches(api, patches({"chart": "traefik", "values": {"deployment": {"replicas": 2}}}))
-    chart_config = live_object(memory, CHART_CONFIGS, "traefik")
+    chart_config = live_object(api_server, CHART_CONFIGS, "traefik")
     assert chart_config["metadata"]["namespace"] == "kube-system"
     assert yaml.safe_load(chart_config["spec"]["valuesContent"]) == {"deployment": {"replicas": 2}}
 
@@ -214,11 +214,11 @@ def test_chart_values_are_compared_by_field_with_secrets_hidden() -> None:
         return {"metadata": {"name": "traefik"}, "spec": {"valuesContent": text}}
 
     assert compute_drift(CHART_CONFIGS, config("a: {b: 1}"), config("a:\n  b: 1\n")) is None
-    found = compute_drift(
+    drift = compute_drift(
         CHART_CONFIGS, config("a: {b: 1, password: x}\nc: 2026-01-01"), config("a: {b: 2, password: y}")
     )
-    assert found is not None
-    assert [(field.path, field.after) for field in found.fields] == [
+    assert drift is not None
+    assert [(field.path, field.after) for field in drift.fields] == [
         ("spec.valuesContent.a.b", "2"),
         ("spec.valuesContent.a.password", "(secret)"),
         ("spec.valuesContent.c", ""),
@@ -226,35 +226,35 @@ def test_chart_values_are_compared_by_field_with_secrets_hidden() -> None:
     assert compute_drift(CHART_CONFIGS, config("a: ["), config("a: [[")) is not None
 
 
-def test_rejected_patch_does_not_block_others(memory: MemoryApi, api: HttpApi) -> None:
-    memory.fail("deployments/absent", status=403)
-    found = apply_declared_patches(api, patches(replicas_patch(name="absent"), replicas_patch()))
-    assert [result.state for result in found] == [REFUSED, APPLIED]
-    assert select_drifted(found) == found[:1]
+def test_rejected_patch_does_not_block_others(api_server: MemoryApi, api: HttpApi) -> None:
+    api_server.fail("deployments/absent", status=403)
+    results = apply_declared_patches(api, patches(replicas_patch(name="absent"), replicas_patch()))
+    assert [result.state for result in results] == [REFUSED, APPLIED]
+    assert select_drifted(results) == results[:1]
 
 
 @pytest.mark.parametrize(("verb", "refused"), [("patch", "fieldManager=drkit-patches"), ("get", "/deployments/")])
 def test_read_only_account_leaves_drift_unknown(
-    memory: MemoryApi, api: HttpApi, tmp_path: Path, verb: str, refused: str
+    api_server: MemoryApi, api: HttpApi, tmp_path: Path, verb: str, refused: str
 ) -> None:
     status = {"kind": "Status", "message": f"deployments.apps is forbidden: User x cannot {verb} resource", "code": 403}
-    memory.fail(refused, times=9, status=403, body=json.dumps(status).encode())
+    api_server.fail(refused, times=9, status=403, body=json.dumps(status).encode())
     assert [result.state for result in check_patches(api, patches(replicas_patch()))] == [FORBIDDEN]
     file = tmp_path / "drkit.yaml"
     file.write_text(f"{HEAD}{GOOD.replace('a,', 'kube-system,').replace(': b', ': coredns')}", encoding="utf-8")
     snapshot = with_patches(hardened(), api, loader.load_config(file))
     assert "needs the verb patch" in snapshot.unknown[PATCHES]
-    memory.faults.clear()
+    api_server.faults.clear()
     assert with_patches(hardened(), api, loader.load_config(file)).patches[0].state == DRIFTED
 
 
-def test_unknown_kind_or_missing_namespace_stops_all_patches(memory: MemoryApi, api: HttpApi) -> None:
-    odd = {**replicas_patch(), "kind": "Unheard"}
+def test_unknown_kind_or_missing_namespace_stops_all_patches(api_server: MemoryApi, api: HttpApi) -> None:
+    unknown_kind = {**replicas_patch(), "kind": "Unheard"}
     with pytest.raises(ConfigurationError, match=r"patches\[1\]: the cluster does not serve Unheard in apps/v1"):
-        apply_declared_patches(api, patches(replicas_patch(), odd))
+        apply_declared_patches(api, patches(replicas_patch(), unknown_kind))
     with pytest.raises(ConfigurationError, match=r"patches\[0\]: Deployment x: expected metadata.namespace"):
         apply_declared_patches(api, patches({**replicas_patch(), "metadata": {"name": "x"}}))
-    assert live_object(memory, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
+    assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 1
 
 
 def test_server_managed_fields_are_not_drift() -> None:
@@ -263,16 +263,16 @@ def test_server_managed_fields_are_not_drift() -> None:
     after["metadata"] |= {"generation": 4, "managedFields": [], "resourceVersion": "7"}
     assert compute_drift(DEPLOYMENTS, live, after) is None
     after["spec"]["replicas"] = 2
-    found = compute_drift(DEPLOYMENTS, live, after)
-    assert found is not None
-    assert [(field.path, field.before, field.after) for field in found.fields] == [("spec.replicas", "1", "2")]
+    drift = compute_drift(DEPLOYMENTS, live, after)
+    assert drift is not None
+    assert [(field.path, field.before, field.after) for field in drift.fields] == [("spec.replicas", "1", "2")]
 
 
 def test_controller_that_would_revert_a_patch_is_named() -> None:
     owned = {"metadata": {"ownerReferences": [{"kind": "Pooler", "name": "main-db-pooler", "controller": True}]}}
     assert revert_warning(owned).startswith("Pooler main-db-pooler controls this object")
-    charted = {"metadata": {"annotations": {"meta.helm.sh/release-name": "traefik"}}}
-    assert "{chart: traefik}" in revert_warning(charted)
+    helm_managed = {"metadata": {"annotations": {"meta.helm.sh/release-name": "traefik"}}}
+    assert "{chart: traefik}" in revert_warning(helm_managed)
     assert revert_warning(deployment("shop", "x")) == ""
 
 
@@ -311,17 +311,17 @@ def load_guide_patches(directory: Path) -> list[Any]:
     return loader.load_config(file).patches
 
 
-def test_guide_patches_apply_cleanly(memory: MemoryApi, api: HttpApi, tmp_path: Path) -> None:
+def test_guide_patches_apply_cleanly(api_server: MemoryApi, api: HttpApi, tmp_path: Path) -> None:
     declared = load_guide_patches(tmp_path)
-    memory.add(DEPLOYMENTS, deployment("cnpg-system", "cnpg-controller-manager"), deployment("docfast", "docfast"))
+    api_server.add(DEPLOYMENTS, deployment("cnpg-system", "cnpg-controller-manager"), deployment("docfast", "docfast"))
     pooler = {"namespace": "postgres", "name": "main-db-pooler"}
-    memory.add(POOLERS, {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Pooler", "metadata": pooler, "spec": {}})
+    api_server.add(POOLERS, {"apiVersion": "postgresql.cnpg.io/v1", "kind": "Pooler", "metadata": pooler, "spec": {}})
     for name in ("coredns", "cnpg-controller-manager"):
-        set_field_manager(memory, "deploy@k3s-mgr", name)
+        set_field_manager(api_server, "deploy@k3s-mgr", name)
     assert {result.state for result in check_patches(api, declared)} == {DRIFTED}
     assert {result.state for result in apply_declared_patches(api, declared)} == {APPLIED}
     assert {result.state for result in check_patches(api, declared)} == {UNCHANGED}
-    pod = live_object(memory, DEPLOYMENTS, "docfast")["spec"]["template"]["spec"]
+    pod = live_object(api_server, DEPLOYMENTS, "docfast")["spec"]["template"]["spec"]
     assert pod["containers"][0]["image"] == "docfast:1"
     assert pod["containers"][0]["readinessProbe"] == {"periodSeconds": 5, "failureThreshold": 2}
     assert {toleration["tolerationSeconds"] for toleration in pod["tolerations"]} == {10}

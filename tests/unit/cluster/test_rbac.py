@@ -47,10 +47,10 @@ def test_drill_role_can_watch_every_recorded_kind(kind: WatchedKind) -> None:
     )
 
 
-@pytest.mark.parametrize("wanted", DISRUPTIVE, ids=str)
-def test_only_the_drill_role_has_disruptive_permissions(wanted: ApiPermission) -> None:
-    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), wanted)
-    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), wanted)
+@pytest.mark.parametrize("permission", DISRUPTIVE, ids=str)
+def test_only_the_drill_role_has_disruptive_permissions(permission: ApiPermission) -> None:
+    assert covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), permission)
+    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), permission)
 
 
 def test_drill_role_can_take_its_lease_but_not_node_leases() -> None:
@@ -63,14 +63,14 @@ def test_drill_role_can_take_its_lease_but_not_node_leases() -> None:
     )
 
 
-@pytest.mark.parametrize("wanted", PROXIES, ids=str)
-def test_read_and_drill_roles_cannot_exec_attach_or_proxy(wanted: ApiPermission) -> None:
+@pytest.mark.parametrize("permission", PROXIES, ids=str)
+def test_read_and_drill_roles_cannot_exec_attach_or_proxy(permission: ApiPermission) -> None:
     assert covers(
         cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE),
         ApiPermission("list", "of.any", "kind", "kube-system"),
     )
-    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), wanted)
-    assert not covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), wanted)
+    assert not covers(cluster_checks.load_permissions(cluster_checks.READ_RBAC_FILE), permission)
+    assert not covers(cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE), permission)
 
 
 @pytest.mark.parametrize("file", FILES)

@@ -56,9 +56,9 @@ def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
 def test_end_of_input_during_startup_stops_the_program(
     command: Callable[[list[str]], list[str]], forks: int, follow: tuple[str, ...], tmp_path: Path
 ) -> None:
-    slowly = ["strace", *follow, "-o", str(tmp_path / "calls"), "-e", f"{_SLOW_FORKS}{forks}"]
+    strace_command = ["strace", *follow, "-o", str(tmp_path / "calls"), "-e", f"{_SLOW_FORKS}{forks}"]
     with subprocess.Popen(
-        [*slowly, *command(["sleep", "60"])],
+        [*strace_command, *command(["sleep", "60"])],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

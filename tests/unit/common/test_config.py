@@ -104,7 +104,7 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "says"),
+    ("text", "position", "expected_message"),
     [
         (MINIMAL + "vault: 1\n", "3:1: vault", "unknown key"),
         (MINIMAL + "cluster:\n  nam: x\n", "4:3: cluster.nam", "unknown key"),
@@ -147,10 +147,10 @@ def test_relative_paths_resolve_against_the_file(tmp_path: Path, monkeypatch: py
         ("5\n", "1:1", "expected keys"),
     ],
 )
-def test_error_names_position_and_expectation(tmp_path: Path, text: str, place: str, says: str) -> None:
+def test_error_names_position_and_expectation(tmp_path: Path, text: str, position: str, expected_message: str) -> None:
     message = _load_error(tmp_path, text)
-    assert message.startswith(f"drkit.yaml:{place}")
-    assert says in message
+    assert message.startswith(f"drkit.yaml:{position}")
+    assert expected_message in message
 
 
 def test_inline_secret_is_not_repeated_in_the_error(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for 
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "says"),
+    ("text", "position", "expected_message"),
     [
         ("a: " + "[" * 500_000, "1:36", "32 levels of nesting"),
         ("a: " + "[{b: " * 200_000, "1:", "32 levels of nesting"),
@@ -199,12 +199,12 @@ _CHAIN = "a0: &a0 [x]\n" + "".join(f"a{level}: &a{level} [*a{level - 1}]\n" for 
     ],
     ids=["lists", "mappings", "lines", "dashes", "one-list", "one-value-a-line", "aliases-in-a-row"],
 )
-def test_hostile_file_is_rejected_quickly(tmp_path: Path, text: str, place: str, says: str) -> None:
-    began = time.thread_time()
+def test_hostile_file_is_rejected_quickly(tmp_path: Path, text: str, position: str, expected_message: str) -> None:
+    started = time.thread_time()
     message = _load_error(tmp_path, text)
-    assert time.thread_time() - began < 10
-    assert message.startswith(f"drkit.yaml:{place}")
-    assert says in message
+    assert time.thread_time() - started < 10
+    assert message.startswith(f"drkit.yaml:{position}")
+    assert expected_message in message
 
 
 def test_closed_or_quoted_brackets_do_not_count_as_nesting(tmp_path: Path) -> None:

@@ -98,9 +98,9 @@ def test_errors_are_logged_as_json(tmp_path: Path) -> None:
     assert ": no such file" in record["message"]
 
 
-@pytest.mark.parametrize(("asked", "kind"), [("json", JsonLog), ("text", TextLog), ("", JsonLog)])
+@pytest.mark.parametrize(("log_format", "kind"), [("json", JsonLog), ("text", TextLog), ("", JsonLog)])
 def test_format_defaults_to_json_without_a_terminal(
-    asked: str, kind: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    log_format: str, kind: type, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv(LOG_FORMAT_VARIABLE, asked)
+    monkeypatch.setenv(LOG_FORMAT_VARIABLE, log_format)
     assert isinstance(make_log(), kind)

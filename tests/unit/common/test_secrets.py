@@ -42,7 +42,7 @@ def test_only_secret_commands_inherit_the_environment(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("secret", "says"),
+    ("secret", "message"),
     [
         (Secret(file=Path("/nonexistent/secret")), "/nonexistent/secret does not exist"),
         (Secret(file=Path("/")), "cannot be read"),
@@ -54,11 +54,11 @@ def test_only_secret_commands_inherit_the_environment(monkeypatch: pytest.Monkey
         (Secret(command=""), "the command is empty"),
     ],
 )
-def test_missing_secret_error_names_key_and_source(secret: Secret, says: str) -> None:
+def test_missing_secret_error_names_key_and_source(secret: Secret, message: str) -> None:
     with pytest.raises(ConfigurationError) as missing:
         secrets.fetch(secret, "vaults.databases.passphrase")
     assert missing.value.message.startswith("vaults.databases.passphrase: ")
-    assert says in missing.value.message
+    assert message in missing.value.message
 
 
 def test_fetched_secret_is_masked_automatically(tmp_path: Path) -> None:

@@ -140,12 +140,12 @@ def test_only_workspaces_of_dead_processes_are_removed(tmp_path: Path) -> None:
     target.mkdir()
     (target / "file").write_text("kept")
     orphan = tmp_path / f"drkit-{dead.pid}-abc"
-    kept = [tmp_path / f"drkit-{os.getpid()}-abc", tmp_path / "drkit-backup", tmp_path / f"other-{dead.pid}-abc"]
-    for directory in (orphan, *kept):
+    retained = [tmp_path / f"drkit-{os.getpid()}-abc", tmp_path / "drkit-backup", tmp_path / f"other-{dead.pid}-abc"]
+    for directory in (orphan, *retained):
         directory.mkdir()
     link = tmp_path / f"drkit-{dead.pid}-link"
     link.symlink_to(target)
     remove_orphans(tmp_path)
     assert not orphan.exists()
-    assert all(directory.exists() for directory in kept)
+    assert all(directory.exists() for directory in retained)
     assert (target / "file").read_text() == "kept"

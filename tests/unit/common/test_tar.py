@@ -122,9 +122,9 @@ def test_hard_links_and_devices_have_no_content() -> None:
 @given(st.data())
 def test_truncation_is_detected_and_corruption_yields_no_unsafe_path(data: st.DataObject) -> None:
     intact = write((TarEntry("n" * 150), b"c" * 600), (TarEntry("b", mode=0o600), b""))
-    cut = data.draw(st.integers(0, len(intact) - 2 * 512 - 1))
+    length = data.draw(st.integers(0, len(intact) - 2 * 512 - 1))
     with pytest.raises(VerificationFailed):
-        read(intact[:cut])
+        read(intact[:length])
     at, bit = data.draw(st.integers(0, len(intact) - 1)), data.draw(st.integers(0, 7))
     damaged = bytearray(intact)
     damaged[at] ^= 1 << bit

@@ -14,29 +14,29 @@ class FakeFault:
     """A fault that only sets a flag.
 
     Attributes:
-        fails: the step that fails: ``arm``, ``inject`` (after taking effect) or ``undo``. With ``no-op``, injection
-            succeeds but has no effect.
+        failing_step: the step that fails: ``arm``, ``inject`` (after taking effect) or ``undo``. With ``no-op``,
+            injection succeeds but has no effect.
         checked: set by the first attempt to confirm the fault.
     """
 
     on: bool = False
     armed: bool = False
-    fails: str = ""
+    failing_step: str = ""
     checked: threading.Event = field(default_factory=threading.Event)
 
     def prepare(self) -> FaultAssessment:
         return FaultAssessment(affected_nodes=("w1",))
 
     def arm(self, seconds: float) -> str:
-        if self.fails == "arm":
+        if self.failing_step == "arm":
             raise PreflightFailed("no watchdog")
         self.armed = seconds > 0
         return "here"
 
     def inject(self) -> str:
         assert self.armed
-        self.on = self.fails != "no-op"
-        if self.fails == "inject":
+        self.on = self.failing_step != "no-op"
+        if self.failing_step == "inject":
             raise NodeUnreachable("gone")
         return "done"
 
@@ -45,7 +45,7 @@ class FakeFault:
         return "it is on" if self.on else ""
 
     def revert(self) -> str:
-        if self.fails == "undo":
+        if self.failing_step == "undo":
             raise NodeUnreachable("gone")
         self.on = self.armed = False
         return "off"

@@ -7,7 +7,7 @@ A record starts out with a control probe, one fault on one node, and an end. Tes
         .probe("page/docfast.example", HTTP, every=0.1, window=15, outages=[(0.2, 14.2)])
         .probe("write/main-db", SQL_WRITE, every=0.2, window=30, outages=[(0.3, 18.1)])
         .event(12.0, NODE_NOT_READY, "k3s-w1")
-        .promotion(started=12.5, done=17.9)
+        .promotion(started=12.5, finished=17.9)
         .expecting(PROMOTED)
         .requiring(NOTHING_LOST, ONE_PRIMARY)
         .entries()
@@ -157,12 +157,12 @@ class RecordBuilder:
             result = replace(result, server=NEW_SERVER if promoted else OLD_SERVER, timeline=2 if promoted else 1)
         return result
 
-    def promotion(self, started: float, done: float) -> Self:
-        """Add a failover. SQL probes that are added later reach the new primary from ``done`` on."""
+    def promotion(self, started: float, finished: float) -> Self:
+        """Add a failover. SQL probes that are added later reach the new primary from ``finished`` on."""
         details = {"from": OLD_PRIMARY.split("/")[1], "to": NEW_PRIMARY.split("/")[1]}
-        self.promoted_at = done
+        self.promoted_at = finished
         return self.event(started, record.FAILING_OVER, "postgres/main-db", **details).event(
-            done, record.NEW_PRIMARY, "postgres/main-db", **details
+            finished, record.NEW_PRIMARY, "postgres/main-db", **details
         )
 
     def event(self, after: float, kind: str, subject: str, *, stamp: str = "", **details: str) -> Self:
@@ -291,7 +291,7 @@ def typical_drill() -> RecordBuilder:
     """Return a passing drill in which the primary's worker loses power and a replica is promoted."""
     return (
         RecordBuilder()
-        .promotion(started=12.5, done=17.9)
+        .promotion(started=12.5, finished=17.9)
         .probe("page/docfast.example", "http", every=0.1, window=15.0, outages=[(0.2, 14.2)], session=True)
         .probe("write/main-db", "sql-write", every=0.2, window=30.0, outages=[(0.2, 18.2)])
         .event(10.1, record.NODE_NOT_READY, WORKER, stamp="2026-11-22T02:45:22Z")

@@ -200,40 +200,40 @@ def test_injection_options_include_peers_and_api_servers() -> None:
         {"fault": "block-client", "on": worker},
         {"fault": "slow-network", "on": worker, "options": {"delay": "100ms"}},
     )
-    isolated, cut, blocked, slow = resolve_scenario("mine", _scenario(*faults), reference()).injections
+    isolated, partitioned, blocked, slow = resolve_scenario("mine", _scenario(*faults), reference()).injections
     peers = ["10.0.0.2", "10.42.0.0/24", "10.0.0.3", "10.42.1.0/24"]
     assert isolated == Injection("isolate", "k3s-w2", 0.0, 60.0, {"peers": peers})
-    assert cut.options == {"servers": ["10.0.0.2:6443"]}
+    assert partitioned.options == {"servers": ["10.0.0.2:6443"]}
     assert blocked.options == {"each_server": [["10.0.0.2:6443"]]}
     assert slow.options == {"delay": 0.1, "jitter": 0.0, "loss_percent": 0.0, "to": "peers", "peers": peers}
 
 
 @pytest.mark.parametrize(
-    ("selector", "says"),
+    ("selector", "message"),
     [
         ({"node": "worker", "name": "k3s-w9"}, "called k3s-w9 can be hit; there are 2: k3s-w2, k3s-w1"),
         ({"node": "worker", "name": "k3s-mgr"}, "no node that is a worker"),
         ({"node": "with-primary", "cluster": "postgres/other"}, "called postgres/other; available: postgres/main-db"),
     ],
 )
-def test_unmatched_selector_is_refused_with_alternatives(selector: dict[str, Any], says: str) -> None:
-    assert says in _preflight_error(reference(), _scenario({"fault": "drain", "on": selector})).message
+def test_unmatched_selector_is_refused_with_alternatives(selector: dict[str, Any], message: str) -> None:
+    assert message in _preflight_error(reference(), _scenario({"fault": "drain", "on": selector})).message
 
 
 def test_unready_or_cordoned_node_is_skipped() -> None:
-    mgr, one, two = reference().nodes
-    snapshot = replace(reference(), nodes=(mgr, replace(one, schedulable=False), replace(two, ready=False)))
+    mgr, first, second = reference().nodes
+    snapshot = replace(reference(), nodes=(mgr, replace(first, schedulable=False), replace(second, ready=False)))
     message = _preflight_error(snapshot, _scenario({"fault": "drain", "on": {"node": "worker"}})).message
     assert "k3s-w2 is not ready, k3s-w1 is already cordoned" in message
     assert _injections(snapshot, {"fault": "power-off", "on": {"node": "worker"}}) == [("power-off", "k3s-w1", 0.0)]
 
 
 @pytest.mark.parametrize(
-    ("targets", "says"), [(None, "not behind a known load balancer"), (("x",), "not a target of the")]
+    ("targets", "message"), [(None, "not behind a known load balancer"), (("x",), "not a target of the")]
 )
-def test_only_load_balancer_targets_can_be_detached(targets: tuple[str, ...] | None, says: str) -> None:
+def test_only_load_balancer_targets_can_be_detached(targets: tuple[str, ...] | None, message: str) -> None:
     scenario = _scenario({"fault": "detach", "on": {"node": "worker"}})
-    assert says in _preflight_error(replace(reference(), targets=targets), scenario).message
+    assert message in _preflight_error(replace(reference(), targets=targets), scenario).message
 
 
 def test_isolation_blocks_every_api_address() -> None:
@@ -241,8 +241,8 @@ def test_isolation_blocks_every_api_address() -> None:
     snapshot = reference()
     server = replace(snapshot.nodes[0], addresses=("10.0.0.2", "198.51.100.7"))
     scenario = _scenario({"fault": "isolate-from-api", "on": {"node": "worker"}})
-    (cut,) = resolve_scenario("mine", scenario, replace(snapshot, nodes=(server, *snapshot.nodes[1:]))).injections
-    assert cut.options == {"servers": ["10.0.0.2:6443", "198.51.100.7:6443"]}
+    (partitioned,) = resolve_scenario("mine", scenario, replace(snapshot, nodes=(server, *snapshot.nodes[1:]))).injections
+    assert partitioned.options == {"servers": ["10.0.0.2:6443", "198.51.100.7:6443"]}
 
 
 def test_server_cannot_be_isolated_from_its_own_api() -> None:
@@ -286,7 +286,7 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
 
 
 @pytest.mark.parametrize(
-    ("probe", "without", "says"),
+    ("probe", "without", "message"),
     [
         ({"kind": "http"}, {"health": ()}, "no URL configured"),
         ({"kind": "http"}, {"health": ("https://u:p@docfast.example/",)}, "no password"),
@@ -298,11 +298,11 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
         ({"kind": "kube-api", "at": "spared"}, {"api": ()}, "no server to probe (spared)"),
     ],
 )
-def test_unresolvable_probe_is_refused(probe: dict[str, Any], without: dict[str, Any], says: str) -> None:
+def test_unresolvable_probe_is_refused(probe: dict[str, Any], without: dict[str, Any], message: str) -> None:
     """A drill never runs with fewer probes than its scenario lists."""
     scenario = _scenario({"fault": "power-off", "on": {"node": "any"}}, probes=(probe,))
     refused = _preflight_error(replace(reference(), **without), scenario).message
-    assert says in refused
+    assert message in refused
     assert "u:p" not in refused
 
 

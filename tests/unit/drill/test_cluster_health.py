@@ -25,7 +25,7 @@ from drkit.drill.cluster_health import (
     new_problems,
 )
 from drkit.drill.snapshot import take_snapshot
-from drkit.providers.provider import HEALTHY as WELL
+from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
 from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
@@ -73,7 +73,7 @@ def daemon_set(ready: int, desired: int) -> Object:
 
 
 @pytest.mark.parametrize(
-    ("kind", "thing"),
+    ("kind", "obj"),
     [
         ("Node", node()),
         ("Node", node(conditions=[{"type": "EtcdIsVoter", "status": "True"}])),
@@ -89,12 +89,12 @@ def daemon_set(ready: int, desired: int) -> Object:
         ("Pod", pod(deletionTimestamp=format_timestamp(NOW - timedelta(seconds=5)))),
     ],
 )
-def test_healthy_object_is_not_reported(kind: str, thing: Object) -> None:
-    assert find_problems({kind: [thing]}, NOW) == ()
+def test_healthy_object_is_not_reported(kind: str, obj: Object) -> None:
+    assert find_problems({kind: [obj]}, NOW) == ()
 
 
 @pytest.mark.parametrize(
-    ("kind", "thing", "said"),
+    ("kind", "obj", "message"),
     [
         ("Node", {"metadata": {"name": "w1"}}, "node w1 is not ready"),
         ("Node", node(unschedulable=True), "node w1 is cordoned"),
@@ -132,8 +132,8 @@ def test_healthy_object_is_not_reported(kind: str, thing: Object) -> None:
         ("Pod", pod(deletionTimestamp="never"), "pod a/web-1 should have terminated at never"),
     ],
 )
-def test_unhealthy_object_is_reported(kind: str, thing: Object, said: str) -> None:
-    assert [str(problem) for problem in find_problems({kind: [thing]}, NOW)] == [said]
+def test_unhealthy_object_is_reported(kind: str, obj: Object, message: str) -> None:
+    assert [str(problem) for problem in find_problems({kind: [obj]}, NOW)] == [message]
 
 
 def test_missing_objects_are_reported_except_pods() -> None:
@@ -143,7 +143,7 @@ def test_missing_objects_are_reported_except_pods() -> None:
 
 
 def test_unhealthy_load_balancer_target_is_reported() -> None:
-    targets = [TargetHealth("w1", 443, WELL), TargetHealth("w2", 443, UNHEALTHY)]
+    targets = [TargetHealth("w1", 443, TARGET_HEALTHY), TargetHealth("w2", 443, UNHEALTHY)]
     assert [str(problem) for problem in find_problems({}, NOW, targets=targets)] == [
         "the load balancer's target w2:443 is unhealthy"
     ]
@@ -163,13 +163,13 @@ def test_previously_unhealthy_objects_are_not_blamed_on_drill(
 
 
 @given(
-    thing=st.dictionaries(
+    obj=st.dictionaries(
         st.sampled_from(["metadata", "spec", "status"]),
         st.none() | st.integers() | st.dictionaries(st.sampled_from(["replicas", "conditions", "name"]), st.text()),
     )
 )
-def test_malformed_objects_are_tolerated(thing: Object) -> None:
-    assert all(str(problem) for problem in find_problems({kind: [thing] for kind in HEALTH_KINDS}, NOW))
+def test_malformed_objects_are_tolerated(obj: Object) -> None:
+    assert all(str(problem) for problem in find_problems({kind: [obj] for kind in HEALTH_KINDS}, NOW))
 
 
 class FrozenClock:
@@ -181,7 +181,7 @@ class FrozenClock:
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Serve a cluster with a node and a workload. Grant only the permissions for drills."""
     with memory_api() as server:
         server.resources = [NODES, PODS, DEPLOYMENTS]
@@ -191,18 +191,18 @@ def memory() -> Iterator[MemoryApi]:
         yield server
 
 
-def test_health_is_compared_with_initial_state(memory: MemoryApi) -> None:
-    memory.put(NODES, node("w2", unschedulable=True))
-    health = HealthBaseline(connect(memory.access, FAIL_FAST_LIMITS), FrozenClock())
-    assert [str(problem) for problem in health.capture(cluster_health.list_objects(connect(memory.access)))] == [
+def test_health_is_compared_with_initial_state(api_server: MemoryApi) -> None:
+    api_server.put(NODES, node("w2", unschedulable=True))
+    health = HealthBaseline(connect(api_server.access, FAIL_FAST_LIMITS), FrozenClock())
+    assert [str(problem) for problem in health.capture(cluster_health.list_objects(connect(api_server.access)))] == [
         "node w2 is cordoned"
     ]
     assert health.problems() == []
-    memory.put(DEPLOYMENTS, workload(1))
-    memory.remove(NODES, node())
+    api_server.put(DEPLOYMENTS, workload(1))
+    api_server.remove(NODES, node())
     assert health.problems() == ["Deployment a/web has 1 of 2 pods ready", "node w1 no longer exists"]
-    memory.put(DEPLOYMENTS, workload())
-    memory.put(NODES, node())
+    api_server.put(DEPLOYMENTS, workload())
+    api_server.put(NODES, node())
     assert health.problems() == []
 
 
@@ -210,31 +210,31 @@ def _unreachable_balancer() -> list[TargetHealth]:
     raise ProviderFailed("the load balancer does not answer")
 
 
-@pytest.mark.parametrize(("targets", "said"), [(None, "503"), (_unreachable_balancer, "load balancer")])
+@pytest.mark.parametrize(("targets", "message"), [(None, "503"), (_unreachable_balancer, "load balancer")])
 def test_unreachable_api_or_load_balancer_is_reported_as_problem(
-    memory: MemoryApi, targets: Callable[[], list[TargetHealth]] | None, said: str
+    api_server: MemoryApi, targets: Callable[[], list[TargetHealth]] | None, message: str
 ) -> None:
-    health = HealthBaseline(connect(memory.access, FAIL_FAST_LIMITS), FrozenClock(), targets)
+    health = HealthBaseline(connect(api_server.access, FAIL_FAST_LIMITS), FrozenClock(), targets)
     if targets is None:
-        memory.fail("nodes", times=100, status=503)
-    assert said in health.problems()[0]
+        api_server.fail("nodes", times=100, status=503)
+    assert message in health.problems()[0]
 
 
-def test_snapshot_is_taken_from_live_cluster(memory: MemoryApi) -> None:
+def test_snapshot_is_taken_from_live_cluster(api_server: MemoryApi) -> None:
     snapshot = take_snapshot(
-        cluster_health.list_objects(connect(memory.access)),
-        targets=[TargetHealth("w1", 443, WELL), TargetHealth("w1", 80, WELL)],
+        cluster_health.list_objects(connect(api_server.access)),
+        targets=[TargetHealth("w1", 443, TARGET_HEALTHY), TargetHealth("w1", 80, TARGET_HEALTHY)],
         health=["https://docfast.example"],
-        servers=[memory.url],
+        servers=[api_server.url],
     )
     assert [node.name for node in snapshot.nodes] == ["w1"]
     assert (snapshot.targets, snapshot.health, snapshot.servers) == (
         ("w1",),
         ("https://docfast.example",),
-        (memory.url,),
+        (api_server.url,),
     )
     assert snapshot.postgres == ()
-    assert take_snapshot(cluster_health.list_objects(connect(memory.access))).targets is None
+    assert take_snapshot(cluster_health.list_objects(connect(api_server.access))).targets is None
 
 
 def test_api_behind_ssh_is_probed_at_its_internal_address() -> None:
@@ -245,7 +245,7 @@ def test_api_behind_ssh_is_probed_at_its_internal_address() -> None:
     assert take_snapshot({NODE: [server]}).servers == ("https://10.0.0.2:6443",)
 
 
-def test_forbidden_node_listing_raises(memory: MemoryApi) -> None:
-    memory.fail("nodes", status=403)
+def test_forbidden_node_listing_raises(api_server: MemoryApi) -> None:
+    api_server.fail("nodes", status=403)
     with pytest.raises(KubeRefused):
-        cluster_health.list_objects(connect(memory.access))
+        cluster_health.list_objects(connect(api_server.access))

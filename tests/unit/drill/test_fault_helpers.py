@@ -94,7 +94,7 @@ def pod(**overrides: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("one", "expected"),
+    ("candidate", "expected"),
     [
         (pod(), True),
         (pod(spec={"nodeName": "n2"}), False),
@@ -105,9 +105,9 @@ def pod(**overrides: Any) -> dict[str, Any]:
         ({}, False),
     ],
 )
-def test_drain_skips_daemonset_static_and_finished_pods(one: dict[str, Any], expected: bool) -> None:
+def test_drain_skips_daemonset_static_and_finished_pods(candidate: dict[str, Any], expected: bool) -> None:
     """This matches ``kubectl drain``."""
-    assert is_evictable(one, "n1") is expected
+    assert is_evictable(candidate, "n1") is expected
 
 
 def test_run_id_must_be_safe_in_shells_units_and_tables() -> None:
@@ -133,18 +133,18 @@ def test_revert_unit_and_directory_are_named_after_injection() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("new_version", "message"),
     [
         ("k3s version v1.34.9+k3s1 (abc)", ""),
         ("k3s version v1.35.1+k3s1 (abc)", "minor release"),
         ("", "wrong architecture"),
     ],
 )
-def test_irreversible_upgrade_is_refused(given: str, said: str) -> None:
+def test_irreversible_upgrade_is_refused(new_version: str, message: str) -> None:
     """Kubernetes and etcd can be downgraded only within a minor release."""
-    reason = upgrade_obstacle("k3s version v1.34.4+k3s1 (def)", given)
-    assert said in reason
-    assert bool(said) is bool(reason)
+    reason = upgrade_obstacle("k3s version v1.34.4+k3s1 (def)", new_version)
+    assert message in reason
+    assert bool(message) is bool(reason)
 
 
 def test_new_k3s_binary_is_checked_on_node_before_arming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

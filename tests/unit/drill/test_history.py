@@ -59,17 +59,17 @@ def test_newest_verdict_is_returned_per_scenario() -> None:
     _write_verdict("worker-down", 4, "exceeded")
     _write_verdict("worker-down", 2, "kept")
     _write_verdict("coredns-gone", 3, "lost")
-    began = "2026-11-22T04:45:00+00:00"
+    started = "2026-11-22T04:45:00+00:00"
     latest = history.newest_runs()
-    assert latest["worker-down"] == PastRun("20261122T044500Z-worker-down", "docfast", began, "exceeded", is_valid=True)
+    assert latest["worker-down"] == PastRun("20261122T044500Z-worker-down", "docfast", started, "exceeded", is_valid=True)
     assert {name: run.outcome for name, run in latest.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
 
 
 def test_invalid_run_does_not_hide_earlier_valid_run() -> None:
     _write_verdict("worker-down", 2, "exceeded")
     _write_verdict("worker-down", 3, "invalid")
-    unsound = _write_verdict("worker-down", 4, "lost")
-    unsound.write_text(json.dumps({**json.loads(unsound.read_text()), "unsound": True}))
+    corrupt = _write_verdict("worker-down", 4, "lost")
+    corrupt.write_text(json.dumps({**json.loads(corrupt.read_text()), "inconclusive": True}))
     assert history.newest_runs()["worker-down"].outcome == "lost"
     assert [verdict["outcome"] for verdict in history.valid_verdicts("docfast")] == ["exceeded"]
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(autouse=True)
-def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the retry delay, because fake nodes answer at once or never."""
     monkeypatch.setattr("drkit.drill.inject_faults._RETRY_SECONDS", 0.2)
 
@@ -84,7 +84,7 @@ def test_failed_revert_blocks_next_fault(tmp_path: Path, monkeypatch: pytest.Mon
     second = Injection("power-off", "w2", after=0.3, lasts=0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injector = FaultInjector(
-            [FakeFault(fails="undo"), FakeFault()], [INJECTION, second], recorder, no_node_problems
+            [FakeFault(failing_step="undo"), FakeFault()], [INJECTION, second], recorder, no_node_problems
         )
         injector.start()
         wait_until_done(injector)
@@ -157,7 +157,7 @@ def test_unconfirmed_fault_blocks_next_fault(tmp_path: Path, monkeypatch: pytest
     second = Injection("power-off", "w2", 0.5, 0.1)
     with Recorder(tmp_path / "record", 0.0) as recorder:
         injector = FaultInjector(
-            [FakeFault(fails="no-op"), FakeFault()], [INJECTION, second], recorder, no_node_problems
+            [FakeFault(failing_step="no-op"), FakeFault()], [INJECTION, second], recorder, no_node_problems
         )
         injector.start()
         wait_until_done(injector)
@@ -179,9 +179,9 @@ def test_stop_reverts_all_faults_and_injects_no_more(tmp_path: Path) -> None:
 
 def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
     """The fault may have taken effect before the error."""
-    fault, next_one = FakeFault(fails="inject"), FakeFault()
+    fault, next_fault = FakeFault(failing_step="inject"), FakeFault()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([fault, next_one], [INJECTION, INJECTION], recorder, no_node_problems)
+        injector = FaultInjector([fault, next_fault], [INJECTION, INJECTION], recorder, no_node_problems)
         injector.start()
         wait_until_done(injector)
     assert not fault.on
@@ -192,16 +192,16 @@ def test_failed_injection_is_still_reverted(tmp_path: Path) -> None:
 def test_fault_without_effect_is_unconfirmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.3)
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(fails="no-op")], [INJECTION], recorder, no_node_problems)
+        injector = FaultInjector([FakeFault(failing_step="no-op")], [INJECTION], recorder, no_node_problems)
         injector.start()
         wait_until_done(injector)
     assert (0, "unconfirmed") in phases(tmp_path / "record")
     assert (0, "confirmed") not in phases(tmp_path / "record")
 
 
-@pytest.mark.parametrize(("looks", "last"), [(2, "confirmed"), (1000, "unconfirmed")])
+@pytest.mark.parametrize(("failed_attempts", "last"), [(2, "confirmed"), (1000, "unconfirmed")])
 def test_confirmation_is_retried_on_unreachable_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looks: int, last: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failed_attempts: int, last: str
 ) -> None:
     """A node under memory pressure may refuse logins briefly."""
     monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 60.0 if last == "confirmed" else 0.5)
@@ -211,7 +211,7 @@ def test_confirmation_is_retried_on_unreachable_node(
 
         def confirm(self) -> str:
             self.attempts += 1
-            if self.attempts <= looks:
+            if self.attempts <= failed_attempts:
                 raise NodeUnreachable("no way in")
             return super().confirm()
 
@@ -288,7 +288,7 @@ def test_lost_revert_response_is_not_mistaken_for_early_end(tmp_path: Path) -> N
 
 def test_failed_revert_is_reported(tmp_path: Path) -> None:
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([FakeFault(fails="undo")], [INJECTION], recorder, no_node_problems)
+        injector = FaultInjector([FakeFault(failing_step="undo")], [INJECTION], recorder, no_node_problems)
         injector.start()
         wait_until_done(injector)
     assert [str(error) for error in injector.errors] == ["gone"]
@@ -296,11 +296,11 @@ def test_failed_revert_is_reported(tmp_path: Path) -> None:
 
 
 def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    undoing, interrupted = threading.Event(), threading.Event()
+    reverting, interrupted = threading.Event(), threading.Event()
 
     class Slow(FakeFault):
         def revert(self) -> str:
-            undoing.set()
+            reverting.set()
             assert interrupted.wait(60)
             return super().revert()
 
@@ -308,7 +308,7 @@ def test_interrupt_does_not_abort_revert(tmp_path: Path, monkeypatch: pytest.Mon
 
     def join_interrupted(thread: threading.Thread, timeout: float | None = None) -> None:
         if not interrupted.is_set() and thread.name.startswith("fault"):
-            assert undoing.wait(60)
+            assert reverting.wait(60)
             interrupted.set()
             raise KeyboardInterrupt
         join(thread, timeout)
@@ -367,7 +367,7 @@ def test_interrupted_injection_is_reverted_without_traceback(tmp_path: Path) -> 
 def test_nothing_is_injected_if_any_fault_cannot_be_armed(tmp_path: Path) -> None:
     first = FakeFault()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([first, FakeFault(fails="arm")], [INJECTION, INJECTION], recorder, no_node_problems)
+        injector = FaultInjector([first, FakeFault(failing_step="arm")], [INJECTION, INJECTION], recorder, no_node_problems)
         with pytest.raises(PreflightFailed):
             injector.start()
         injector.stop()

@@ -31,7 +31,7 @@ WAIT_SECONDS = 60.0
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Serve a cluster without a Lease. Grant only the permissions for drills."""
     with memory_api() as server:
         server.resources = [LEASES]
@@ -39,10 +39,10 @@ def memory() -> Iterator[MemoryApi]:
         yield server
 
 
-def put_foreign_lease(memory: MemoryApi, **spec: Any) -> Object:
+def put_foreign_lease(api_server: MemoryApi, **spec: Any) -> Object:
     """Store a Lease that another process holds."""
     manifest: Object = {
-        "metadata": {"namespace": lease.NAMESPACE, "name": lease.NAME, "annotations": {"drkit/work": "drill other"}},
+        "metadata": {"namespace": lease.NAMESPACE, "name": lease.NAME, "annotations": {"drkit/operation": "drill other"}},
         "spec": {
             "holderIdentity": "other",
             "leaseDurationSeconds": 1,
@@ -52,12 +52,12 @@ def put_foreign_lease(memory: MemoryApi, **spec: Any) -> Object:
             **spec,
         },
     }
-    memory.put(LEASES, manifest)
+    api_server.put(LEASES, manifest)
     return manifest
 
 
-def lease_spec(memory: MemoryApi) -> dict[str, Any]:
-    spec: dict[str, Any] = memory.objects[LEASES.path][0]["spec"]
+def lease_spec(api_server: MemoryApi) -> dict[str, Any]:
+    spec: dict[str, Any] = api_server.objects[LEASES.path][0]["spec"]
     return spec
 
 
@@ -68,24 +68,24 @@ def wait_until(condition: Any) -> None:
         threading.Event().wait(0.01)
 
 
-def test_lease_is_acquired_renewed_and_released(memory: MemoryApi) -> None:
-    api = connect(memory.access, FAIL_FAST_LIMITS)
+def test_lease_is_acquired_renewed_and_released(api_server: MemoryApi) -> None:
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
     assert read_holder(api) is None
-    with acquire_lease(api, "drill worker-down", timing=QUICK) as held:
+    with acquire_lease(api, "drill worker-down", timing=QUICK) as held_lease:
         first = read_holder(api)
         assert first is not None
-        assert (first.holder, first.operation, held.lost) == (held.identity, "drill worker-down", "")
-        wait_until(lambda: lease_spec(memory)["renewTime"] != first.renewed)
-        assert lease_spec(memory)["acquireTime"] == first.since
+        assert (first.holder, first.operation, held_lease.lost) == (held_lease.identity, "drill worker-down", "")
+        wait_until(lambda: lease_spec(api_server)["renewTime"] != first.renewed)
+        assert lease_spec(api_server)["acquireTime"] == first.since
     assert read_holder(api) is None
-    with acquire_lease(api, "drill again", timing=QUICK) as held:
-        assert lease_spec(memory)["holderIdentity"] == held.identity
-        assert lease_spec(memory)["leaseTransitions"] == 1
+    with acquire_lease(api, "drill again", timing=QUICK) as held_lease:
+        assert lease_spec(api_server)["holderIdentity"] == held_lease.identity
+        assert lease_spec(api_server)["leaseTransitions"] == 1
 
 
-def test_second_process_is_refused_with_holder_details(memory: MemoryApi) -> None:
-    api = connect(memory.access, FAIL_FAST_LIMITS)
-    with acquire_lease(api, "drill worker-down", timing=QUICK) as held:
+def test_second_process_is_refused_with_holder_details(api_server: MemoryApi) -> None:
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill worker-down", timing=QUICK) as held_lease:
         messages: list[str] = []
         with (
             pytest.raises(ClusterBusy) as caught,
@@ -94,17 +94,17 @@ def test_second_process_is_refused_with_holder_details(memory: MemoryApi) -> Non
             raise AssertionError
         assert caught.value.exit_code == 16
         assert "drill worker-down" in caught.value.message
-        assert held.identity in caught.value.message
-        assert lease_spec(memory)["acquireTime"] in caught.value.message
+        assert held_lease.identity in caught.value.message
+        assert lease_spec(api_server)["acquireTime"] in caught.value.message
         assert len(messages) == 1
-        assert not held.lost
+        assert not held_lease.lost
 
 
-@pytest.mark.parametrize("there", [False, True])
-def test_exactly_one_concurrent_attempt_wins(memory: MemoryApi, *, there: bool) -> None:
-    if there:
-        put_foreign_lease(memory)
-    api = connect(memory.access, FAIL_FAST_LIMITS)
+@pytest.mark.parametrize("lease_exists", [False, True])
+def test_exactly_one_concurrent_attempt_wins(api_server: MemoryApi, *, lease_exists: bool) -> None:
+    if lease_exists:
+        put_foreign_lease(api_server)
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
     barrier = threading.Barrier(6)
     stop, holders, max_holders = threading.Event(), [0], [0]
     lock = threading.Lock()
@@ -112,13 +112,13 @@ def test_exactly_one_concurrent_attempt_wins(memory: MemoryApi, *, there: bool) 
     def attempt() -> str:
         barrier.wait()
         try:
-            with acquire_lease(api, "drill", timing=QUICK) as held:
+            with acquire_lease(api, "drill", timing=QUICK) as held_lease:
                 with lock:
                     holders[0] += 1
                     max_holders[0] = max(max_holders[0], holders[0])
                 stop.wait(WAIT_SECONDS)
                 holders[0] -= 1
-                return held.lost or "held"
+                return held_lease.lost or "held"
         except ClusterBusy:
             return "refused"
 
@@ -131,91 +131,91 @@ def test_exactly_one_concurrent_attempt_wins(memory: MemoryApi, *, there: bool) 
 
 
 @pytest.mark.parametrize("renewed", ["2020-01-01T00:00:00.000000Z", "2099-01-01T00:00:00.000000Z", None])
-def test_stale_lease_is_taken_over_regardless_of_its_timestamp(memory: MemoryApi, renewed: str | None) -> None:
-    put_foreign_lease(memory, renewTime=renewed)
-    began = time.monotonic()
-    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
-        assert time.monotonic() - began >= 1.0
-        assert (lease_spec(memory)["holderIdentity"], lease_spec(memory)["leaseTransitions"]) == (held.identity, 5)
+def test_stale_lease_is_taken_over_regardless_of_its_timestamp(api_server: MemoryApi, renewed: str | None) -> None:
+    put_foreign_lease(api_server, renewTime=renewed)
+    started = time.monotonic()
+    with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held_lease:
+        assert time.monotonic() - started >= 1.0
+        assert (lease_spec(api_server)["holderIdentity"], lease_spec(api_server)["leaseTransitions"]) == (held_lease.identity, 5)
 
 
-def test_holder_with_wrong_clock_keeps_lease(memory: MemoryApi) -> None:
-    put_foreign_lease(memory, renewTime="2001-01-01T00:00:00.000000Z", leaseDurationSeconds=60)
+def test_holder_with_wrong_clock_keeps_lease(api_server: MemoryApi) -> None:
+    put_foreign_lease(api_server, renewTime="2001-01-01T00:00:00.000000Z", leaseDurationSeconds=60)
     stop = threading.Event()
 
     def renew() -> None:
         for second in range(60):
-            put_foreign_lease(memory, renewTime=f"2001-01-01T00:00:{second:02}.000000Z", leaseDurationSeconds=60)
+            put_foreign_lease(api_server, renewTime=f"2001-01-01T00:00:{second:02}.000000Z", leaseDurationSeconds=60)
             if stop.wait(0.2):
                 return
 
     with ThreadPoolExecutor() as pool:
         renewing = pool.submit(renew)
-        with pytest.raises(ClusterBusy), acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
+        with pytest.raises(ClusterBusy), acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
             raise AssertionError
         stop.set()
         renewing.result()
-    assert lease_spec(memory)["holderIdentity"] == "other"
+    assert lease_spec(api_server)["holderIdentity"] == "other"
 
 
-def test_acquisition_survives_lost_response(memory: MemoryApi) -> None:
-    memory.fail("leases", times=2, cut_after=0)
-    with acquire_lease(connect(memory.access), "drill", timing=QUICK) as held:
-        assert lease_spec(memory)["holderIdentity"] == held.identity
-    memory.fail("leases/drkit[?]", times=1, cut_after=0)
-    with acquire_lease(connect(memory.access), "drill", timing=QUICK) as held:
-        assert lease_spec(memory)["holderIdentity"] == held.identity
+def test_acquisition_survives_lost_response(api_server: MemoryApi) -> None:
+    api_server.fail("leases", times=2, cut_after=0)
+    with acquire_lease(connect(api_server.access), "drill", timing=QUICK) as held_lease:
+        assert lease_spec(api_server)["holderIdentity"] == held_lease.identity
+    api_server.fail("leases/drkit[?]", times=1, cut_after=0)
+    with acquire_lease(connect(api_server.access), "drill", timing=QUICK) as held_lease:
+        assert lease_spec(api_server)["holderIdentity"] == held_lease.identity
 
 
-def test_holder_detects_takeover_and_does_not_reclaim(memory: MemoryApi) -> None:
-    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
-        put_foreign_lease(memory)
-        wait_until(lambda: held.lost)
-        assert "other" in held.lost
-    assert lease_spec(memory)["holderIdentity"] == "other"
+def test_holder_detects_takeover_and_does_not_reclaim(api_server: MemoryApi) -> None:
+    with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held_lease:
+        put_foreign_lease(api_server)
+        wait_until(lambda: held_lease.lost)
+        assert "other" in held_lease.lost
+    assert lease_spec(api_server)["holderIdentity"] == "other"
 
 
-def test_holder_detects_deleted_lease(memory: MemoryApi) -> None:
-    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
-        memory.remove(LEASES, put_foreign_lease(memory, holderIdentity=held.identity))
-        wait_until(lambda: held.lost)
+def test_holder_detects_deleted_lease(api_server: MemoryApi) -> None:
+    with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held_lease:
+        api_server.remove(LEASES, put_foreign_lease(api_server, holderIdentity=held_lease.identity))
+        wait_until(lambda: held_lease.lost)
 
 
-def test_unrelated_update_does_not_lose_lease(memory: MemoryApi) -> None:
-    api = connect(memory.access, FAIL_FAST_LIMITS)
-    with acquire_lease(api, "drill", timing=QUICK) as held:
-        before = lease_spec(memory)["renewTime"]
+def test_unrelated_update_does_not_lose_lease(api_server: MemoryApi) -> None:
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "drill", timing=QUICK) as held_lease:
+        before = lease_spec(api_server)["renewTime"]
         api.patch(
             f"/apis/coordination.k8s.io/v1/namespaces/{lease.NAMESPACE}/leases/{lease.NAME}",
             {"metadata": {"labels": {"seen": "yes"}}},
         )
-        wait_until(lambda: lease_spec(memory)["renewTime"] > before)
-        assert not held.lost
+        wait_until(lambda: lease_spec(api_server)["renewTime"] > before)
+        assert not held_lease.lost
     assert read_holder(api) is None
 
 
-def test_lease_survives_api_outage(memory: MemoryApi) -> None:
-    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held:
-        memory.fail("leases", times=5, status=503)
-        wait_until(lambda: memory.faults[-1].seen == 5)
-        before = lease_spec(memory)["renewTime"]
-        wait_until(lambda: lease_spec(memory)["renewTime"] > before)
-        assert not held.lost
+def test_lease_survives_api_outage(api_server: MemoryApi) -> None:
+    with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held_lease:
+        api_server.fail("leases", times=5, status=503)
+        wait_until(lambda: api_server.faults[-1].seen == 5)
+        before = lease_spec(api_server)["renewTime"]
+        wait_until(lambda: lease_spec(api_server)["renewTime"] > before)
+        assert not held_lease.lost
 
 
-def test_lease_expires_if_release_fails(memory: MemoryApi) -> None:
+def test_lease_expires_if_release_fails(api_server: MemoryApi) -> None:
     with ExitStack() as stack:
-        stack.enter_context(acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=EXPIRING))
-        memory.fail("leases", times=10_000, status=503)
-    memory.faults.clear()
-    assert lease_spec(memory)["holderIdentity"]
-    with acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
+        stack.enter_context(acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=EXPIRING))
+        api_server.fail("leases", times=10_000, status=503)
+    api_server.faults.clear()
+    assert lease_spec(api_server)["holderIdentity"]
+    with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
         pass
 
 
-def test_forbidden_or_unreachable_api_raises(memory: MemoryApi) -> None:
-    memory.fail("leases", times=1, status=403)
-    with pytest.raises(KubeRefused), acquire_lease(connect(memory.access, FAIL_FAST_LIMITS), "drill"):
+def test_forbidden_or_unreachable_api_raises(api_server: MemoryApi) -> None:
+    api_server.fail("leases", times=1, status=403)
+    with pytest.raises(KubeRefused), acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill"):
         raise AssertionError
     with memory_api() as stopped:
         access = stopped.access

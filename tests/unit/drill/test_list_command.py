@@ -23,13 +23,13 @@ from drkit.drill.scenario import scenario_files
 CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: reset, on: {node: worker}}]\n"
 
 
-pytestmark = pytest.mark.usefixtures("elsewhere")
+pytestmark = pytest.mark.usefixtures("isolated_home")
 
 
 def _run_list(*args: str, status: int = 0) -> str:
-    done = CliRunner().invoke(app, ["drill", "list", *args])
-    assert done.exit_code == status, done.output
-    return done.output if status else done.stdout
+    result = CliRunner().invoke(app, ["drill", "list", *args])
+    assert result.exit_code == status, result.output
+    return result.output if status else result.stdout
 
 
 def _scenarios_by_name(*args: str) -> dict[str, dict[str, Any]]:
@@ -95,7 +95,7 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
         "print(bundled_dir(), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", listing],
         cwd=tmp_path,
         env=environment,
@@ -104,7 +104,7 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
         text=True,
         timeout=60,
     )
-    directory, *names = done.stdout.split()
+    directory, *names = result.stdout.split()
     assert directory == str(tmp_path / "site/drkit/chaos")
     assert names == list(_scenarios_by_name())
     assert (tmp_path / "site/drkit/chaos" / scenario_files.SCHEMA_FILE).is_file()

@@ -52,7 +52,7 @@ DRILL = Drill(
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def relaxed_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tolerate stale results on a busy test host."""
     monkeypatch.setattr("drkit.drill.phases._STALE_SECONDS", 20.0)
     monkeypatch.setattr("drkit.drill.inject_faults._RETRY_SECONDS", 0.1)
@@ -146,15 +146,15 @@ def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
     assert {OK, FAILED} == {entry.outcome for entry in requests}
 
 
-@pytest.mark.parametrize("fails", ["no-op", ""])
-def test_ineffective_fault_invalidates_drill(tmp_path: Path, fails: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if fails:
+@pytest.mark.parametrize("failing_step", ["no-op", ""])
+def test_ineffective_fault_invalidates_drill(tmp_path: Path, failing_step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if failing_step:
         monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.5)
     path = tmp_path / "record"
-    run_and_read(path, FakeCluster(FakeFault(fails=fails)))
+    run_and_read(path, FakeCluster(FakeFault(failing_step=failing_step)))
     verdict = record_file.judge_file(path)
-    assert verdict.exit_code == 22, "nobody asked the control probe, either"
-    assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(fails)
+    assert verdict.exit_code == 22, "the control probe sent no requests either"
+    assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(failing_step)
 
 
 @pytest.mark.usefixtures("never_steady")
@@ -191,21 +191,21 @@ def test_probes_are_rechecked_after_slow_health_check(tmp_path: Path) -> None:
 def test_cluster_that_does_not_recover_is_recorded(tmp_path: Path) -> None:
     cluster = FakeCluster()
 
-    class Breaks(FakeFault):
+    class DamagingFault(FakeFault):
         def revert(self) -> str:
             cluster.problems = ["node w1 is not ready"]
             return super().revert()
 
-    cluster.fault = Breaks()
+    cluster.fault = DamagingFault()
     entries = run_and_read(tmp_path / "record", cluster, replace(DRILL, settle_seconds=2.0))
     after = [entry for entry in entries if isinstance(entry, SteadyStateCheck)][-1]
     assert (after.when, after.holds, after.message) == (AFTER, False, "node w1 is not ready")
 
 
-@pytest.mark.usefixtures("own_programs")
-@pytest.mark.parametrize(("fails", "says"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
-def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, fails: str, says: str) -> None:
-    cluster = FakeCluster(FakeFault(fails=fails))
+@pytest.mark.usefixtures("isolated_child_processes")
+@pytest.mark.parametrize(("failing_step", "message"), [("", "the faults are reverted"), ("undo", "NOT reverted: gone")])
+def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, failing_step: str, message: str) -> None:
+    cluster = FakeCluster(FakeFault(failing_step=failing_step))
     drill = replace(DRILL, injections=(replace(DRILL.injections[0], lasts=600.0),))
 
     def interrupt() -> None:
@@ -213,9 +213,9 @@ def test_interrupt_reverts_fault_or_reports_failed_revert(tmp_path: Path, fails:
         process.note_interrupt()
 
     threading.Thread(target=interrupt).start()
-    with pytest.raises(Interrupted, match=says):
+    with pytest.raises(Interrupted, match=message):
         run_and_read(tmp_path / "record", cluster, drill)
-    assert cluster.fault.on == bool(fails)
+    assert cluster.fault.on == bool(failing_step)
     assert entry_labels(EndEntry, list(read_record(tmp_path / "record"))) == ["interrupted"]
 
 

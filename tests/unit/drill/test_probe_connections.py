@@ -77,8 +77,8 @@ def test_probe_address_overrides_ingress_address_which_overrides_dns() -> None:
     assert connection_for(page, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("10.0.0.4", 80)
     secure = probe("http", url="https://docfast.example/health")
     assert connection_for(secure, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("10.0.0.4", 443)
-    own = probe("http", url="https://docfast.example/", address="[2001:db8::1]:8443")
-    assert connection_for(own, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("2001:db8::1", 8443)
+    with_address = probe("http", url="https://docfast.example/", address="[2001:db8::1]:8443")
+    assert connection_for(with_address, cluster_access(ingress="10.0.0.4")).connect == ProbeAddress("2001:db8::1", 8443)
 
 
 def test_internal_services_share_tunnels_through_unaffected_node() -> None:
@@ -140,8 +140,8 @@ def test_password_verifier_matches_rfc_7677() -> None:
     ).encode()
     signature = hmac.digest(server, auth_message, "sha256")
     assert base64.b64encode(signature) == b"6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
-    proof = base64.b64decode("dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
-    key = bytes(a ^ b for a, b in zip(proof, hmac.digest(stored, auth_message, "sha256"), strict=True))
+    client_proof = base64.b64decode("dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
+    key = bytes(a ^ b for a, b in zip(client_proof, hmac.digest(stored, auth_message, "sha256"), strict=True))
     assert hashlib.sha256(key).digest() == stored
 
 

@@ -94,7 +94,7 @@ def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def counted_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the check time out after a number of attempts, however long they take."""
     monkeypatch.setattr(reachability, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
     monkeypatch.setattr(reachability, "_PAUSE_SECONDS", 0.01)

@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 RUN = "20261122T024500Z-worker-down"
 
 
-pytestmark = pytest.mark.usefixtures("elsewhere")
+pytestmark = pytest.mark.usefixtures("isolated_home")
 
 
 def _run_command(*args: str) -> tuple[int, str]:
     """Run a ``drkit drill`` subcommand and return its exit code and output."""
-    done = CliRunner().invoke(app, ["drill", *args])
-    assert done.exception is None or isinstance(done.exception, SystemExit), done.exception
-    return done.exit_code, done.output
+    result = CliRunner().invoke(app, ["drill", *args])
+    assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
+    return result.exit_code, result.output
 
 
 def _sample_drill(outage_seconds: float = 1.0) -> RecordBuilder:
@@ -54,7 +54,7 @@ def _remove_end_entry(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "damage", "status", "says"),
+    ("make", "damage", "status", "message"),
     [
         (_sample_drill, lambda _: None, 0, "kept: every window"),
         (lambda: _sample_drill(3.0), lambda _: None, 20, "exceeded: page was down for 3.0 ± 0.5 s, 1.0 s more"),
@@ -65,17 +65,17 @@ def _remove_end_entry(path: Path) -> None:
     ids=["kept", "exceeded", "lost", "lost and invalid", "invalid"],
 )
 def test_exit_code_and_reports_match_verdict(
-    tmp_path: Path, make: Callable[[], RecordBuilder], damage: Callable[[Path], None], status: int, says: str
+    tmp_path: Path, make: Callable[[], RecordBuilder], damage: Callable[[Path], None], status: int, message: str
 ) -> None:
     path = make().write(tmp_path / f"{RUN}.jsonl")
     damage(path)
     code, output = _run_command("report", str(path))
-    assert (code, says in output.splitlines()[0]) == (status, True), output
+    assert (code, message in output.splitlines()[0]) == (status, True), output
     json_code, document = _run_command("report", str(path), "--json")
     parsed = json.loads(document)
     assert (json_code, parsed["exit_code"]) == (status, status)
     assert parsed == {**json.loads((tmp_path / f"{RUN}.verdict.json").read_text()), "files": parsed["files"]}
-    assert ET.parse(parsed["files"]["junit"]).getroot().get("errors") == ("1" if "invalid" in says else "0")  # noqa: S314 - made just now
+    assert ET.parse(parsed["files"]["junit"]).getroot().get("errors") == ("1" if "invalid" in message else "0")  # noqa: S314 - written by this test
     assert "<!doctype html>" in (tmp_path / f"{RUN}.html").read_text().lower()
 
 
@@ -122,7 +122,7 @@ def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> N
     trend = _trend()
     assert [run["outcome"] for run in trend["runs"]] == ["kept", "kept", "exceeded", "invalid"]
     line = next(line for line in trend["lines"] if line["probe"] == "page")
-    assert (line["median"], line["worst"], line["of"]) == (1.5, 3.0, 3)
+    assert (line["median"], line["worst"], line["recent_runs"]) == (1.5, 3.0, 3)
     assert len(trend["unreadable"]) == 1
     assert "20261105T024500Z-worker-down" in trend["unreadable"][0]
     code, output = _run_command("report", "--trend", "worker-down")
@@ -137,8 +137,8 @@ def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
     _add_past_run(3, 1.5)
     trend = _trend()
     line = next(line for line in trend["lines"] if line["probe"] == "page")
-    assert (trend["cluster"], trend["elsewhere"], len(trend["runs"])) == ("docfast", ["docfast-lab"], 2)
-    assert (line["worst"], line["of"]) == (1.5, 2)
+    assert (trend["cluster"], trend["other_clusters"], len(trend["runs"])) == ("docfast", ["docfast-lab"], 2)
+    assert (line["worst"], line["recent_runs"]) == (1.5, 2)
     assert "excluded: runs on docfast-lab" in _run_command("report", "--trend", "worker-down")[1]
     assert "excluded: runs on docfast-lab" in (tmp_path / "home/drkit/drills/worker-down.trend.html").read_text()
 
@@ -152,7 +152,7 @@ def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...]) -
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "says"),
+    ("words", "status", "message"),
     [
         (("run", "worker-dwon"), 2, "there is no scenario worker-dwon"),
         (("run", "--suite", "nihgtly"), 2, "there is no suite nihgtly"),
@@ -163,10 +163,10 @@ def test_conflicting_or_missing_arguments_are_rejected(words: tuple[str, ...]) -
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
 def test_unknown_names_are_rejected_before_any_action(
-    tmp_path: Path, words: tuple[str, ...], status: int, says: str
+    tmp_path: Path, words: tuple[str, ...], status: int, message: str
 ) -> None:
     (tmp_path / "drkit.yaml").write_text(
         "cluster: {name: c, kubeconfig: k}\nvaults: {a: {url: /v}}\n", encoding="utf-8"
     )
     code, output = _run_command(*words)
-    assert (code, says in output) == (status, True), output
+    assert (code, message in output) == (status, True), output

@@ -78,7 +78,7 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "says"),
+    ("text", "position", "expected_message"),
     [
         (MINIMAL + "tittle: x\n", "5:1: tittle", "unknown key"),
         (FAULT + "title: t\n", "1:1: probes", "missing"),
@@ -123,10 +123,10 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
         (MINIMAL + "title: u\n", "5:1: title", "duplicated key"),
     ],
 )
-def test_error_is_reported_with_line_and_column(tmp_path: Path, text: str, place: str, says: str) -> None:
+def test_error_is_reported_with_line_and_column(tmp_path: Path, text: str, position: str, expected_message: str) -> None:
     message = _load_error(tmp_path, text)
-    assert message.startswith(f"mine.yaml:{place}")
-    assert says in message
+    assert message.startswith(f"mine.yaml:{position}")
+    assert expected_message in message
 
 
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
@@ -146,10 +146,10 @@ def test_invalid_scenario_name_is_rejected(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"), [(15, 15.0), (0.2, 0.2), ("15s", 15.0), ("200ms", 0.2), ("1.5 m", 90.0), ("24h", 86400.0)]
+    ("written", "expected"), [(15, 15.0), (0.2, 0.2), ("15s", 15.0), ("200ms", 0.2), ("1.5 m", 90.0), ("24h", 86400.0)]
 )
-def test_duration_accepts_seconds_or_unit(written: Any, meant: float) -> None:
-    assert parse_seconds(written) == meant
+def test_duration_accepts_seconds_or_unit(written: Any, expected: float) -> None:
+    assert parse_seconds(written) == expected
 
 
 @pytest.mark.parametrize(
@@ -160,9 +160,9 @@ def test_invalid_duration_is_rejected(written: Any) -> None:
         parse_seconds(written)
 
 
-@pytest.mark.parametrize(("written", "meant"), [(5, 5), ("5", 5), ("64Mi", 64 * 2**20), ("1 Gi", 2**30)])
-def test_size_accepts_bytes_or_unit(written: Any, meant: int) -> None:
-    assert parse_bytes(written) == meant
+@pytest.mark.parametrize(("written", "expected"), [(5, 5), ("5", 5), ("64Mi", 64 * 2**20), ("1 Gi", 2**30)])
+def test_size_accepts_bytes_or_unit(written: Any, expected: int) -> None:
+    assert parse_bytes(written) == expected
 
 
 @pytest.mark.parametrize("written", ["", "Mi", "-1", "1MB", 1.5, True, None, 2**51])
@@ -241,13 +241,13 @@ def test_shipped_scenarios_cover_fault_and_probe_kinds() -> None:
 
 
 def test_custom_scenarios_extend_and_override_shipped_ones(tmp_path: Path) -> None:
-    own = tmp_path / "chaos"
-    own.mkdir()
+    custom_directory = tmp_path / "chaos"
+    custom_directory.mkdir()
     for name in ("worker-down", "mine", ".hidden"):
-        _write(own, MINIMAL + "suite: [own]\n", f"{name}.yaml")
+        _write(custom_directory, MINIMAL + "suite: [own]\n", f"{name}.yaml")
     by_name = {entry.name: entry for entry in find_scenarios(tmp_path / "drkit.yaml")}
-    assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (own / "worker-down.yaml", True)
-    assert (by_name["mine"].file, by_name["mine"].replaces) == (own / "mine.yaml", False)
+    assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (custom_directory / "worker-down.yaml", True)
+    assert (by_name["mine"].file, by_name["mine"].replaces) == (custom_directory / "mine.yaml", False)
     assert by_name["control-plane-down"].file == bundled_dir() / "control-plane-down.yaml"
     assert ".hidden" not in by_name
     assert [entry.name for entry, _ in load_suite("own", tmp_path / "drkit.yaml")] == ["mine", "worker-down"]
@@ -267,10 +267,10 @@ def test_unknown_scenario_or_suite_lists_alternatives() -> None:
 
 
 def test_all_invalid_files_are_reported_together(tmp_path: Path) -> None:
-    own = tmp_path / "chaos"
-    own.mkdir()
+    custom_directory = tmp_path / "chaos"
+    custom_directory.mkdir()
     for name in ("a", "b"):
-        _write(own, MINIMAL + "x: 1\n", f"{name}.yaml")
+        _write(custom_directory, MINIMAL + "x: 1\n", f"{name}.yaml")
     with pytest.raises(ConfigurationError) as refused:
         load_scenarios(find_scenarios(tmp_path / "drkit.yaml"))
     assert [Path(line.split(":")[0]).name for line in refused.value.message.splitlines()] == ["a.yaml", "b.yaml"]

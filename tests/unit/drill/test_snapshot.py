@@ -118,8 +118,8 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "status", "ports", "endpoints"]), _JSON))
-def test_malformed_objects_are_tolerated(strange: dict[str, Any]) -> None:
-    objects = [strange]
+def test_malformed_objects_are_tolerated(malformed: dict[str, Any]) -> None:
+    objects = [malformed]
     from_objects(objects, objects, objects, objects, objects, objects)
 
 

@@ -20,9 +20,9 @@ OPERATOR = "lab/cnpg-stand-in:1"
 IMAGE = "lab/postgresql:17-x"
 
 
-def cluster(**more: Any) -> ClusterSpec:
+def cluster(**extra: Any) -> ClusterSpec:
     """Return a cluster with two instances by default."""
-    spec = {"instances": 2, "imageName": IMAGE, "storage": {"size": "1Gi"}, **more}
+    spec = {"instances": 2, "imageName": IMAGE, "storage": {"size": "1Gi"}, **extra}
     return parse_cluster({"metadata": {"name": "main-db", "namespace": "postgres", "uid": "u1"}, "spec": spec})
 
 
@@ -39,8 +39,8 @@ CLAIM: dict[str, Any] = {"metadata": {}}
 BOTH = {"main-db-1": CLAIM, "main-db-2": CLAIM}
 
 
-def next_actions(state: ObservedInstances, **more: Any) -> ReconcileActions:
-    return plan_actions(cluster(**more), state, OPERATOR)
+def next_actions(state: ObservedInstances, **extra: Any) -> ReconcileActions:
+    return plan_actions(cluster(**extra), state, OPERATOR)
 
 
 def test_new_cluster_starts_with_one_instance() -> None:

@@ -69,9 +69,9 @@ def test_addresses_and_volumes_are_unique(servers: int, agents: int, datastore: 
 
 def test_two_labs_share_no_names() -> None:
     first, second = plan_topology(LabSpec("a"), SUBNET), plan_topology(LabSpec("a-b"), IPv4Network("10.211.8.0/24"))
-    for one, other in itertools.product(first.containers, second.containers):
-        assert one.name != other.name
-        assert not set(one.volumes) & set(other.volumes)
+    for left, right in itertools.product(first.containers, second.containers):
+        assert left.name != right.name
+        assert not set(left.volumes) & set(right.volumes)
     assert first.network != second.network
 
 
@@ -122,10 +122,10 @@ def test_invalid_lab_spec_is_a_usage_error(name: str, servers: int, agents: int,
 
 
 @given(st.lists(st.integers(0, 2**24 - 1).map(lambda number: IPv4Network((number << 8, 24))), max_size=40))
-def test_chosen_subnet_is_free_and_deterministic(taken: list[IPv4Network]) -> None:
-    chosen = choose_subnet(taken)
-    assert not any(chosen.overlaps(network) for network in taken)
-    assert chosen == choose_subnet(reversed(taken))
+def test_chosen_subnet_is_free_and_deterministic(used_subnets: list[IPv4Network]) -> None:
+    chosen = choose_subnet(used_subnets)
+    assert not any(chosen.overlaps(network) for network in used_subnets)
+    assert chosen == choose_subnet(reversed(used_subnets))
 
 
 def test_exhausted_subnets_are_reported() -> None:

@@ -25,15 +25,15 @@ services = st.lists(
 
 @given(services, targets, st.dictionaries(hosts, targets, max_size=2))
 def test_load_balancer_configuration_round_trips(
-    forwarded: list[haproxy_config.HaproxyService], led: dict[str, str], before: dict[str, dict[str, str]]
+    forwarded: list[haproxy_config.HaproxyService], current_targets: dict[str, str], before: dict[str, dict[str, str]]
 ) -> None:
-    text = haproxy_config.render_config(forwarded, led, before)
-    assert haproxy_config.parse_config(text) == haproxy_config.HaproxyState(tuple(forwarded), led, before)
+    text = haproxy_config.render_config(forwarded, current_targets, before)
+    assert haproxy_config.parse_config(text) == haproxy_config.HaproxyState(tuple(forwarded), current_targets, before)
 
 
 def test_proxy_protocol_and_check_port_are_configured() -> None:
     text = haproxy_config.render_config(
-        [haproxy_config.HaproxyService(443, 8443, proxy=True, checked=9000)], {"a": "192.0.2.1"}
+        [haproxy_config.HaproxyService(443, 8443, proxy=True, check_port=9000)], {"a": "192.0.2.1"}
     )
     line = next(line for line in text.splitlines() if "default-server" in line)
     assert line.endswith(" port 9000 send-proxy-v2")

@@ -60,18 +60,18 @@ def test_digest_depends_on_binary_and_images(tmp_path: Path) -> None:
     assert files_digest(first, standin_build.UNITS) != files_digest(other, standin_build.UNITS)
 
 
-@pytest.mark.parametrize("said", ["", "bash: k3s: not found", "exec format error", "coreutils 9.1", "k3s version dev"])
-def test_version_output_of_other_programs_is_rejected(said: str) -> None:
-    assert parse_version_line(said) is None
+@pytest.mark.parametrize("output", ["", "bash: k3s: not found", "exec format error", "coreutils 9.1", "k3s version dev"])
+def test_version_output_of_other_programs_is_rejected(output: str) -> None:
+    assert parse_version_line(output) is None
 
 
 def test_version_distinguishes_real_k3s_from_the_stand_in() -> None:
     assert parse_version_line(REAL) == "k3s version v1.34.4+k3s1 (6b330558)"
-    own = parse_version_line(
+    standin_version = parse_version_line(
         f"k3s version {VERSION} (drkit's stand-in for k3s, not k3s itself)\nover upstream Kubernetes"
     )
-    assert own is not None
-    assert is_stand_in(own)
+    assert standin_version is not None
+    assert is_stand_in(standin_version)
     assert not is_stand_in(REAL)
 
 
@@ -93,7 +93,7 @@ def test_node_with_real_k3s_has_no_stand_in_files(tmp_path: Path) -> None:
     assert (root / "usr/local/bin/k3s").stat().st_mode & 0o777 == 0o755
 
 
-@pytest.mark.parametrize(("mask", "may"), [("000001ffffffffff", True), ("000001fffeffffff", False)])
-def test_unavailable_capability_is_not_requested(mask: str, may: bool) -> None:
+@pytest.mark.parametrize(("mask", "expected"), [("000001ffffffffff", True), ("000001fffeffffff", False)])
+def test_unavailable_capability_is_not_requested(mask: str, expected: bool) -> None:
     """Docker refuses a container with a capability that root does not have."""
-    assert may_grant_sys_resource(f"CapEff:\t0000000000000000\nCapBnd:\t{mask}\n") is may
+    assert may_grant_sys_resource(f"CapEff:\t0000000000000000\nCapBnd:\t{mask}\n") is expected

@@ -102,13 +102,13 @@ def test_longest_path_is_tried_first() -> None:
         "spec": {"rules": [{"host": "A.test", "http": {"paths": paths}}], "tls": [{"secretName": "c"}]},
     }
     service = {"spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "http", "port": 80}, {"port": 81}]}}
-    found = main.build_routes([ingress], {("n", "web"): service})
-    assert [route.address for route in found] == ["10.43.0.9:81", "10.43.0.9:80"]
+    routes = main.build_routes([ingress], {("n", "web"): service})
+    assert [route.address for route in routes] == ["10.43.0.9:81", "10.43.0.9:80"]
     assert main.tls_secrets([ingress]) == [("n", "c")]
-    text = main.render_config(found, tls=False)
+    text = main.render_config(routes, tls=False)
     assert "use_backend route-0 if { req.hdr(host),field(1,:),lower -m str a.test } { path /api }" in text
     assert ":443" not in text
-    assert "bind :443 ssl crt" in main.render_config(found, tls=True)
+    assert "bind :443 ssl crt" in main.render_config(routes, tls=True)
 
 
 def test_real_operator_requires_both_manifest_and_image(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -50,7 +50,7 @@ def test_changed_source_is_compiled_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "enough"),
+    ("output", "usable"),
     [
         ("go version go1.24.0 linux/amd64", True),
         ("go version go1.26.8 linux/amd64", True),
@@ -59,8 +59,8 @@ def test_changed_source_is_compiled_again(tmp_path: Path) -> None:
         ("bash: go: command not found", False),
     ],
 )
-def test_old_go_version_is_not_used(said: str, enough: bool) -> None:
-    assert standin_build.is_supported_go(said) is enough
+def test_old_go_version_is_not_used(output: str, usable: bool) -> None:
+    assert standin_build.is_supported_go(output) is usable
 
 
 def test_image_contains_its_program_and_is_reproducible(tmp_path: Path) -> None:

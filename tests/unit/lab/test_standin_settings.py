@@ -116,12 +116,12 @@ def test_retention_affects_only_its_prefix() -> None:
 
 
 def test_configured_arguments_replace_the_defaults() -> None:
-    found = components.controller_manager_args(
+    args = components.controller_manager_args(
         merged({"kube-controller-manager-arg": ["node-monitor-grace-period=10s", "bind-address=0.0.0.0"]}),
         leader_elect=True,
     )
-    assert "--node-monitor-grace-period=10s" in found
-    assert [arg for arg in found if arg.startswith("--bind-address=")] == ["--bind-address=0.0.0.0"]
+    assert "--node-monitor-grace-period=10s" in args
+    assert [arg for arg in args if arg.startswith("--bind-address=")] == ["--bind-address=0.0.0.0"]
 
 
 def test_components_get_the_cluster_and_service_cidrs() -> None:
@@ -139,11 +139,11 @@ def test_etcd_certificates_are_omitted_for_kine() -> None:
 
 
 def test_kubelet_registers_labels_and_taints() -> None:
-    found = components.kubelet_args(
+    args = components.kubelet_args(
         merged({"node-label": ["tier=a"], "node-taint": ["x=y:NoSchedule"]}), "w1", "192.0.2.1"
     )
-    assert any(arg.startswith("--node-labels=") and arg.endswith("tier=a") for arg in found)
-    assert "--register-with-taints=x=y:NoSchedule" in found
+    assert any(arg.startswith("--node-labels=") and arg.endswith("tier=a") for arg in args)
+    assert "--register-with-taints=x=y:NoSchedule" in args
 
 
 def node(name: str, pod_cidr: str, address: str) -> dict[str, Any]:

@@ -101,17 +101,17 @@ def _queries() -> Iterator[tuple[str, str]]:
             yield variable["name"], variable["query"]["query"]
 
 
-@pytest.mark.parametrize(("where", "query"), list(_queries()))
-def test_queries_use_existing_metrics_and_labels(where: str, query: str) -> None:
+@pytest.mark.parametrize(("origin", "query"), list(_queries()))
+def test_queries_use_existing_metrics_and_labels(origin: str, query: str) -> None:
     named = _METRIC.findall(query)
     assert named
     for name, matchers in named:
-        assert name in FAMILIES, where
+        assert name in FAMILIES, origin
         assert set(_LABEL.findall(re.sub(r'"[^"]*"', '""', matchers))) <= {
             "cluster",
             *LABELS,
             *FAMILIES[name].labels,
-        }, where
+        }, origin
 
 
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
@@ -130,8 +130,8 @@ def _dropped_fields(original: Any, parsed: Any, path: str = "") -> Iterator[str]
         for key, value in original.items():
             yield from _dropped_fields(value, parsed.get(key), f"{path}.{key}")
     elif isinstance(original, list) and isinstance(parsed, list) and len(original) == len(parsed):
-        for index, (one, other) in enumerate(zip(original, parsed, strict=True)):
-            yield from _dropped_fields(one, other, f"{path}[{index}]")
+        for index, (first, second) in enumerate(zip(original, parsed, strict=True)):
+            yield from _dropped_fields(first, second, f"{path}[{index}]")
     elif original != parsed:
         yield path
 
@@ -155,6 +155,6 @@ def test_dashboard_is_importable_and_panels_do_not_overlap() -> None:
     assert all(
         position["x"] >= 0 and position["x"] + position["w"] <= 24 and position["h"] > 0 for position in positions
     )
-    for one, other in combinations(positions, 2):
-        apart = [one[at] + one[size] <= other[at] or other[at] + other[size] <= one[at] for at, size in ("xw", "yh")]
-        assert any(apart), (one, other)
+    for first, second in combinations(positions, 2):
+        disjoint = [first[at] + first[size] <= second[at] or second[at] + second[size] <= first[at] for at, size in ("xw", "yh")]
+        assert any(disjoint), (first, second)

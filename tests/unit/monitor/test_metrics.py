@@ -143,7 +143,7 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
 def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
     metrics = parse_metrics(
         metric_export.render_metrics(
-            assess_status(make_facts(vaults=(VaultFacts("databases", answers=False, error="down"),)))
+            assess_status(make_facts(vaults=(VaultFacts("databases", reachable=False, error="down"),)))
         )
     )
     assert metrics[metric_key("drkit_vault_up", vault="databases")] == 0.0

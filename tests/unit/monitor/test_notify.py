@@ -83,8 +83,8 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
         kind="backup",
         change=change,
         outcome=outcome,
-        was=JobHealth.OK,
-        now=JobHealth.OK if outcome is JobOutcome.DONE else JobHealth.FAILING,
+        health_before=JobHealth.OK,
+        health_after=JobHealth.OK if outcome is JobOutcome.DONE else JobHealth.FAILING,
         due=NOON,
         started=None if change is JobChange.MISSED else NOON,
         ended=NOON,
@@ -133,18 +133,18 @@ class NotifierHarness:
 
 
 @pytest.fixture
-def told(server: Sink, monkeypatch: pytest.MonkeyPatch) -> NotifierHarness:
+def harness(server: Sink, monkeypatch: pytest.MonkeyPatch) -> NotifierHarness:
     return NotifierHarness(server, monkeypatch)
 
 
-def test_failure_is_reported_once_then_daily_until_recovery(told: NotifierHarness) -> None:
+def test_failure_is_reported_once_then_daily_until_recovery(harness: NotifierHarness) -> None:
     for hour in range(49):
-        told.clock.at = NOON + hour * HOUR
-        told.new_notifier()(event(JobChange.STILL_FAILING if hour else JobChange.FAILURE))
-    told.clock.at = NOON + 49 * HOUR
-    told.new_notifier()(event(JobChange.RECOVERY))
-    told.new_notifier()(event(JobChange.SUCCESS))
-    received = told.messages()
+        harness.clock.at = NOON + hour * HOUR
+        harness.new_notifier()(event(JobChange.STILL_FAILING if hour else JobChange.FAILURE))
+    harness.clock.at = NOON + 49 * HOUR
+    harness.new_notifier()(event(JobChange.RECOVERY))
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    received = harness.messages()
     assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
     assert "next: drkit check; then drkit backup" in received[0]["message"]
     assert "(10: vault unreachable" in received[0]["message"]
@@ -153,116 +153,116 @@ def test_failure_is_reported_once_then_daily_until_recovery(told: NotifierHarnes
     assert "resolved after 2 d 1 h" in received[3]["message"]
 
 
-def test_missed_run_is_reported_and_cleared_by_the_next_success(told: NotifierHarness) -> None:
-    told.new_notifier()(event(JobChange.MISSED, missed=3))
-    told.new_notifier()(event(JobChange.SUCCESS))
-    assert [(sent["type"], sent["title"]) for sent in told.messages()] == [
+def test_missed_run_is_reported_and_cleared_by_the_next_success(harness: NotifierHarness) -> None:
+    harness.new_notifier()(event(JobChange.MISSED, missed=3))
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    assert [(sent["type"], sent["title"]) for sent in harness.messages()] == [
         ("warning", "docfast: the job backup missed 3 runs"),
         ("success", "docfast: resolved: the job backup missed 3 runs"),
     ]
 
 
 def test_urls_are_reloaded_and_the_old_ones_used_if_that_fails(
-    told: NotifierHarness, monkeypatch: pytest.MonkeyPatch
+    harness: NotifierHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A scheduler runs for months."""
-    notifier = told.new_notifier()
+    notifier = harness.new_notifier()
     monkeypatch.delenv("NOTIFY_URL")
     notifier(event(JobChange.FAILURE))
-    assert len(told.messages()) == 1
-    assert any("NOTIFY_URL" in warning for warning in told.reporter.warnings)
+    assert len(harness.messages()) == 1
+    assert any("NOTIFY_URL" in warning for warning in harness.reporter.warnings)
     monkeypatch.setenv("NOTIFY_URL", "json://127.0.0.1:1/messages")
     notifier(event(JobChange.FAILURE, job="prune", kind="prune"))
-    assert len(told.messages()) == 1
+    assert len(harness.messages()) == 1
 
 
-def test_pings_signal_start_success_and_failure(told: NotifierHarness) -> None:
+def test_pings_signal_start_success_and_failure(harness: NotifierHarness) -> None:
     """Missed and interrupted runs send no ping: the silence raises the alarm."""
-    notifier = told.new_notifier()
+    notifier = harness.new_notifier()
     notifier.started("backup", "backup")
     for change in (JobChange.SUCCESS, JobChange.FAILURE, JobChange.MISSED, JobChange.INTERRUPTED):
         notifier(event(change))
     notifier(event(JobChange.FAILURE, job="prune", kind="prune"))
-    assert told.pings() == [
+    assert harness.pings() == [
         ("/ping/0123456789abcdef/start?rid=1", ""),
         ("/ping/0123456789abcdef?rid=1", "the box does not answer"),
         ("/ping/0123456789abcdef/fail?rid=1", "the box does not answer"),
     ]
 
 
-def test_ping_is_retried_and_its_failure_is_only_a_warning(server: Sink, told: NotifierHarness) -> None:
+def test_ping_is_retried_and_its_failure_is_only_a_warning(server: Sink, harness: NotifierHarness) -> None:
     server.statuses = [503, 500]
-    told.new_notifier().started("backup", "backup")
-    assert len(told.pings()) == 3
-    assert told.reporter.warnings == []
+    harness.new_notifier().started("backup", "backup")
+    assert len(harness.pings()) == 3
+    assert harness.reporter.warnings == []
     server.status = 404
-    told.new_notifier().started("backup", "backup")
-    assert told.reporter.warnings == ["notify.ping.backup: ping failed with HTTP 404"]
+    harness.new_notifier().started("backup", "backup")
+    assert harness.reporter.warnings == ["notify.ping.backup: ping failed with HTTP 404"]
     server.status = 302
     assert PingClient().ping(f"http://{server.address}/x", "success") == "ping failed with HTTP 302"
     assert "MaxRetryError" in PingClient().ping("http://127.0.0.1:1/x", "fail")
 
 
-def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink, told: NotifierHarness) -> None:
+def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink, harness: NotifierHarness) -> None:
     """Otherwise the failure of a monthly job could go unreported for a month."""
     server.status = 502
-    told.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
-    told.new_notifier()(event(JobChange.FAILURE, job="prune", kind="prune"))
-    told.new_notifier()(event(JobChange.RECOVERY, job="prune", kind="prune"))
+    harness.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
+    harness.new_notifier()(event(JobChange.FAILURE, job="prune", kind="prune"))
+    harness.new_notifier()(event(JobChange.RECOVERY, job="prune", kind="prune"))
     server.status = 200
-    before = len(told.messages())
-    told.new_notifier()(event(JobChange.SUCCESS))
-    told.new_notifier()(event(JobChange.SUCCESS))
-    (received,) = told.messages()[before:]
+    before = len(harness.messages())
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = harness.messages()[before:]
     assert "verify-deep failed" in received["message"]
     assert "resolved after" in received["message"]
     assert "the job prune failed" in received["message"]
 
 
 def test_message_is_queued_while_another_sender_holds_the_lock(
-    server: Sink, told: NotifierHarness, monkeypatch: pytest.MonkeyPatch
+    server: Sink, harness: NotifierHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drkit.monitor.notify.notifier._LOCK_WAIT_SECONDS", 0.0)
     with state.exclusive_lock("notify-docfast", "the test", 0.0, lambda _: AssertionError(), lambda _: None):
         for job in ("prune", "verify"):
-            told.new_notifier()(event(JobChange.FAILURE, job=job, kind=job))
-    before = len(told.messages())
-    told.new_notifier()(event(JobChange.SUCCESS))
-    (received,) = told.messages()[before:]
+            harness.new_notifier()(event(JobChange.FAILURE, job=job, kind=job))
+    before = len(harness.messages())
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = harness.messages()[before:]
     assert "the job prune failed" in received["message"]
     assert "the job verify failed" in received["message"]
 
 
-def test_status_notification_does_not_affect_queued_job_messages(server: Sink, told: NotifierHarness) -> None:
+def test_status_notification_does_not_affect_queued_job_messages(server: Sink, harness: NotifierHarness) -> None:
     server.status = 502
-    told.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
+    harness.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
     with pytest.raises(NotDelivered):
-        told.new_notifier().notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"))))
+        harness.new_notifier().notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"))))
     server.status = 200
-    assert told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
-    before = len(told.messages())
-    told.new_notifier()(event(JobChange.SUCCESS))
-    (received,) = told.messages()[before:]
+    assert harness.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+    before = len(harness.messages())
+    harness.new_notifier()(event(JobChange.SUCCESS))
+    (received,) = harness.messages()[before:]
     assert "verify-deep failed" in received["message"]
     assert "old" not in received["message"]
 
 
-def test_transient_delivery_failure_is_retried(server: Sink, told: NotifierHarness) -> None:
+def test_transient_delivery_failure_is_retried(server: Sink, harness: NotifierHarness) -> None:
     """A pod without persistent state has no later chance to send the message."""
     server.statuses = [502]
-    told.new_notifier()(event(JobChange.FAILURE, kind="prune", job="prune"))
-    assert (len(told.messages()), told.reporter.warnings) == (2, [])
+    harness.new_notifier()(event(JobChange.FAILURE, kind="prune", job="prune"))
+    assert (len(harness.messages()), harness.reporter.warnings) == (2, [])
 
 
-def test_undelivered_message_is_not_recorded_as_sent(server: Sink, told: NotifierHarness) -> None:
+def test_undelivered_message_is_not_recorded_as_sent(server: Sink, harness: NotifierHarness) -> None:
     server.status = 500
-    told.new_notifier()(event(JobChange.FAILURE))
-    assert any("no service accepted the notification" in warning for warning in told.reporter.warnings)
+    harness.new_notifier()(event(JobChange.FAILURE))
+    assert any("no service accepted the notification" in warning for warning in harness.reporter.warnings)
     server.status = 200
-    before = len(told.messages())
-    told.new_notifier()(event(JobChange.STILL_FAILING))
-    told.new_notifier()(event(JobChange.STILL_FAILING))
-    assert len(told.messages()) == before + 1
+    before = len(harness.messages())
+    harness.new_notifier()(event(JobChange.STILL_FAILING))
+    harness.new_notifier()(event(JobChange.STILL_FAILING))
+    assert len(harness.messages()) == before + 1
 
 
 def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,48 +272,48 @@ def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.Monke
     assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
 
 
-def test_messages_are_masked_sanitized_and_truncated(told: NotifierHarness, capfd: pytest.CaptureFixture[str]) -> None:
+def test_messages_are_masked_sanitized_and_truncated(harness: NotifierHarness, capfd: pytest.CaptureFixture[str]) -> None:
     """Masking must come first, or truncation could leave part of a secret."""
     redaction.register_secret(SECRET)
     summary = "x" * 290 + SECRET + "\x1b[2J\n" + "y" * 5000
-    told.new_notifier()(event(JobChange.FAILURE, summary=summary))
-    assert len(told.messages()[0]["message"]) < 700
-    output = json.dumps(told.messages()) + "".join(capfd.readouterr()) + "".join(told.reporter.warnings)
-    output += "".join(body for _, body in told.pings())
+    harness.new_notifier()(event(JobChange.FAILURE, summary=summary))
+    assert len(harness.messages()[0]["message"]) < 700
+    output = json.dumps(harness.messages()) + "".join(capfd.readouterr()) + "".join(harness.reporter.warnings)
+    output += "".join(body for _, body in harness.pings())
     output += "".join(file.read_text() for file in state.state_dir().glob("notify/*.json"))
     for secret in (SECRET, SECRET[:8], "\\u001b", "\x1b", "0123456789abcdef"):
         assert secret not in output
 
 
-def test_status_problems_are_sent_once_and_not_cleared_by_a_vault_outage(told: NotifierHarness) -> None:
+def test_status_problems_are_sent_once_and_not_cleared_by_a_vault_outage(harness: NotifierHarness) -> None:
     old = point(NOON - 30 * HOUR, verified="restored")
-    assert (first := told.new_notifier().notify_status(assess_status(make_facts(old)))) is not None
+    assert (first := harness.new_notifier().notify_status(assess_status(make_facts(old)))) is not None
     assert first.kind == "missed"
-    assert told.new_notifier().notify_status(assess_status(make_facts(old))) is None
+    assert harness.new_notifier().notify_status(assess_status(make_facts(old))) is None
     unreachable = assess_status(
-        make_facts(old, vaults=(VaultFacts("databases", answers=False, error="no route"),), points=())
+        make_facts(old, vaults=(VaultFacts("databases", reachable=False, error="no route"),), points=())
     )
-    assert (second := told.new_notifier().notify_status(unreachable)) is not None
+    assert (second := harness.new_notifier().notify_status(unreachable)) is not None
     assert "no vault can be read" in second.body
     assert "resolved" not in second.body
-    assert (third := told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT)))) is not None
+    assert (third := harness.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT)))) is not None
     assert (third.kind, third.title) == ("recovery", "docfast: 2 problems resolved")
-    assert told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+    assert harness.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
 
 
-def test_scheduler_and_notify_command_report_a_job_only_once(told: NotifierHarness) -> None:
-    told.new_notifier()(event(JobChange.FAILURE))
+def test_scheduler_and_notify_command_report_a_job_only_once(harness: NotifierHarness) -> None:
+    harness.new_notifier()(event(JobChange.FAILURE))
     failing = assess_status(make_facts(GOOD_POINT, jobs=(JobFacts("backup", "backup", failing=True),)))
-    assert told.new_notifier().notify_status(failing) is None
+    assert harness.new_notifier().notify_status(failing) is None
     assert (
-        told.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
+        harness.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
     )  # a status without job data resolves nothing
     healthy = assess_status(make_facts(GOOD_POINT, jobs=(JobFacts("backup", "backup", failing=False),)))
-    assert told.new_notifier().notify_status(healthy) is not None
+    assert harness.new_notifier().notify_status(healthy) is not None
 
 
 def test_invalid_url_is_rejected_at_startup_without_being_shown(
-    server: Sink, monkeypatch: pytest.MonkeyPatch, told: NotifierHarness
+    server: Sink, monkeypatch: pytest.MonkeyPatch, harness: NotifierHarness
 ) -> None:
     for name, value in (("NOTIFY_URL", f"nonsense://{SECRET}"), ("PING_URL", f"ftp://{SECRET}")):
         broken = NotifierHarness(server, monkeypatch)
@@ -325,47 +325,47 @@ def test_invalid_url_is_rejected_at_startup_without_being_shown(
         NotifierHarness(server, monkeypatch, urls=[]).new_notifier().send_test()
 
 
-def test_test_message_is_sent_and_a_failing_url_named(server: Sink, told: NotifierHarness) -> None:
-    assert told.new_notifier().send_test().title == "docfast: test notification"
-    assert told.messages()[0]["title"] == "docfast: test notification"
+def test_test_message_is_sent_and_a_failing_url_named(server: Sink, harness: NotifierHarness) -> None:
+    assert harness.new_notifier().send_test().title == "docfast: test notification"
+    assert harness.messages()[0]["title"] == "docfast: test notification"
     server.status = 403
     with pytest.raises(NotDelivered, match=r"notify\.urls\.0"):
-        told.new_notifier().send_test()
+        harness.new_notifier().send_test()
 
 
-def test_corrupt_state_causes_duplicates_instead_of_silence(told: NotifierHarness) -> None:
+def test_corrupt_state_causes_duplicates_instead_of_silence(harness: NotifierHarness) -> None:
     file = state.state_dir() / "notify" / "docfast.json"
     file.parent.mkdir()
     for text in ("", "[]", '{"job/backup": 5}', '{"job/backup": {"at": "tomorrow", "since": "", "text": ""}}'):
         file.write_text(text)
-        told.new_notifier()(event(JobChange.FAILURE))
-    assert len(told.messages()) == 4
+        harness.new_notifier()(event(JobChange.FAILURE))
+    assert len(harness.messages()) == 4
 
 
 @given(
     st.lists(st.tuples(st.integers(0, 40), st.sets(st.sampled_from("abc"))), max_size=30),
 )
-def test_problems_are_tracked_while_active_and_sent_at_most_daily(story: list[tuple[int, set[str]]]) -> None:
-    memory: SentAlerts = {}
+def test_problems_are_tracked_while_active_and_sent_at_most_daily(history: list[tuple[int, set[str]]]) -> None:
+    sent_alerts: SentAlerts = {}
     now = NOON
     last: dict[str, datetime] = {}
-    for hours, active in story:
+    for hours, active in history:
         now += hours * HOUR
         found = [Alert(key, "failure", key, "hint") for key in active]
-        changes = select_changes(memory, found, set(memory) - active, now, ALL, DAY)
+        changes = select_changes(sent_alerts, found, set(sent_alerts) - active, now, ALL, DAY)
         if changes:
-            assert compose_notification("docfast", changes, memory, now).body
+            assert compose_notification("docfast", changes, sent_alerts, now).body
         for problem in (*changes.new, *changes.reminders):
             assert problem.key not in last or now - last[problem.key] >= timedelta(days=1)
             last[problem.key] = now
         for key in changes.resolved:
             del last[key]
-        memory = record_sent(memory, changes, now)
-        assert set(memory) == active
+        sent_alerts = record_sent(sent_alerts, changes, now)
+        assert set(sent_alerts) == active
 
 
 def test_clock_set_back_causes_a_reminder() -> None:
-    memory = {"job/backup": SentAlert("x", format_timestamp(NOON + 50 * HOUR), format_timestamp(NOON + 50 * HOUR))}
-    changes = select_changes(memory, [BROKEN], (), NOON, ALL, DAY)
+    sent_alerts = {"job/backup": SentAlert("x", format_timestamp(NOON + 50 * HOUR), format_timestamp(NOON + 50 * HOUR))}
+    changes = select_changes(sent_alerts, [BROKEN], (), NOON, ALL, DAY)
     assert changes.reminders == (BROKEN,)
-    assert "unknown time" in compose_notification("docfast", changes, memory, NOON).body
+    assert "unknown time" in compose_notification("docfast", changes, sent_alerts, NOON).body

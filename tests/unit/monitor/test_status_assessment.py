@@ -70,13 +70,13 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
         )
         for backup in points
     )
-    vault = VaultFacts("databases", answers=True, schedule="0 */6 * * *", every=6 * 3600, points=len(points))
+    vault = VaultFacts("databases", reachable=True, schedule="0 */6 * * *", every=6 * 3600, points=len(points))
     return replace(StatusFacts(now, status, (vault,), summaries), **overrides)
 
 
 def finding_keys(result: StatusAssessment, *weights: str) -> list[str]:
     """Return the keys of the findings that have one of these weights."""
-    return [finding.key for finding in result.findings if finding.weight in weights]
+    return [finding.key for finding in result.findings if finding.severity in weights]
 
 
 GOOD_POINT = point(NOON, verified="restored")
@@ -90,7 +90,7 @@ def test_recent_verified_backup_is_safe() -> None:
 
 def test_failed_verification_is_a_risk() -> None:
     result = assess_status(make_facts(GOOD_POINT, verification_failures={"database/billing": "the dump ends early"}))
-    assert (result.verdict, finding_keys(result, AT_RISK)) == (AT_RISK, ["wrong/database/billing"])
+    assert (result.verdict, finding_keys(result, AT_RISK)) == (AT_RISK, ["verification-failed/database/billing"])
 
 
 def test_newer_database_point_does_not_hide_incomplete_cluster_point() -> None:
@@ -101,7 +101,7 @@ def test_newer_database_point_does_not_hide_incomplete_cluster_point() -> None:
 
 
 def test_cluster_without_a_usable_backup_would_be_lost() -> None:
-    unreachable = (VaultFacts("databases", answers=False, error="no route to host"),)
+    unreachable = (VaultFacts("databases", reachable=False, error="no route to host"),)
     for case, key in (
         (make_facts(), "points"),
         (make_facts(GOOD_POINT, names=("billing", "new")), "source/database/new"),
@@ -114,7 +114,7 @@ def test_cluster_without_a_usable_backup_would_be_lost() -> None:
 
 
 def test_one_unreachable_vault_is_a_risk_but_not_a_loss() -> None:
-    vaults = (VaultFacts("databases", answers=False, error="down"), VaultFacts("cluster", answers=True, points=1))
+    vaults = (VaultFacts("databases", reachable=False, error="down"), VaultFacts("cluster", reachable=True, points=1))
     result = assess_status(make_facts(GOOD_POINT, names=("billing", "new"), vaults=vaults))
     assert result.verdict == AT_RISK
     assert finding_keys(result, AT_RISK) == ["vault/databases"]
@@ -145,16 +145,16 @@ def test_failed_source_is_a_risk_even_with_a_recent_backup() -> None:
 
 
 def test_missing_stale_or_partial_verification_is_a_risk() -> None:
-    assert finding_keys(assess_status(make_facts(point(NOON))), AT_RISK) == ["proof"]
-    assert finding_keys(assess_status(make_facts(point(NOON, verified="checksums"))), AT_RISK) == ["proof"]
+    assert finding_keys(assess_status(make_facts(point(NOON))), AT_RISK) == ["deep-verification"]
+    assert finding_keys(assess_status(make_facts(point(NOON, verified="checksums"))), AT_RISK) == ["deep-verification"]
     long_ago = point(NOON - 9 * 24 * HOUR, verified="restored")
-    assert "proof" in finding_keys(assess_status(make_facts(point(NOON), long_ago)), AT_RISK)
+    assert "deep-verification" in finding_keys(assess_status(make_facts(point(NOON), long_ago)), AT_RISK)
     partly = point(NOON - HOUR, verified="restored")
     both = point(NOON, [source(), source("database/b")])
-    assert finding_keys(assess_status(make_facts(both, partly)), AT_RISK) == ["proof/database/b"]
+    assert finding_keys(assess_status(make_facts(both, partly)), AT_RISK) == ["deep-verification/database/b"]
     old_complete = point(NOON - 9 * 24 * HOUR, [source(), source("database/b")], verified="restored", tail="def456")
     result = assess_status(make_facts(both, partly, old_complete))
-    assert finding_keys(result, AT_RISK) == ["proof/database/b"], "a proof of others proves nothing of this one"
+    assert finding_keys(result, AT_RISK) == ["deep-verification/database/b"], "verifying other sources does not verify this one"
 
 
 def test_dropped_database_is_not_a_risk() -> None:
@@ -189,21 +189,21 @@ def test_volume_without_a_backup_is_a_risk() -> None:
 
 
 @given(
-    answers=st.booleans(),
+    reachable=st.booleans(),
     ages=st.lists(st.integers(0, 400), max_size=4),
-    proven=st.booleans(),
+    verified=st.booleans(),
     escrow=st.sampled_from([None, EscrowFacts(None), EscrowFacts("2026-02-01T00:00:00Z")]),
 )
 def test_verdict_is_the_worst_finding_and_has_a_reason(
-    answers: bool, ages: list[int], proven: bool, escrow: EscrowFacts | None
+    reachable: bool, ages: list[int], verified: bool, escrow: EscrowFacts | None
 ) -> None:
-    points = [point(NOON - age * HOUR, verified="restored" if proven else None) for age in sorted(ages)]
-    vaults = (VaultFacts("databases", answers=answers, error="" if answers else "down"),)
+    points = [point(NOON - age * HOUR, verified="restored" if verified else None) for age in sorted(ages)]
+    vaults = (VaultFacts("databases", reachable=reachable, error="" if reachable else "down"),)
     result = assess_status(make_facts(*points, vaults=vaults, escrow=escrow))
-    weights = [finding.weight for finding in result.findings if finding.weight != NOTE]
+    weights = [finding.severity for finding in result.findings if finding.severity != NOTE]
     assert result.verdict == max(weights, key=VERDICTS.index, default=SAFE)
     assert bool(result.reasons) == (result.verdict != SAFE)
-    assert (result.verdict == SAFE) <= (answers and proven)
+    assert (result.verdict == SAFE) <= (reachable and verified)
     assert next(status_report.render_status_text(result)).startswith(f"docfast: {result.verdict.upper()}")
     html_checks.self_contained(status_report.render_status_html(result))
 
@@ -252,24 +252,24 @@ def test_html_page_fits_the_browser_window(width: int, tmp_path: Path) -> None:
 
 def test_locked_vault_is_a_risk_but_sends_no_notification() -> None:
     """A long backup locks its vault in normal operation."""
-    busy = VaultFacts("databases", answers=False, error="it is locked by another process", busy=True)
+    busy = VaultFacts("databases", reachable=False, error="it is locked by another process", busy=True)
     result = assess_status(make_facts(vaults=(busy,)))
     assert (result.verdict, finding_keys(result, AT_RISK)) == (AT_RISK, [VAULTS_BUSY])
     assert alerts_from_status(result, ["source/database/billing"]) == ([], [])
     assert any("in use: it is locked" in line for line in status_report.render_status_text(result))
-    dead = VaultFacts("cluster", answers=False, error="no route to host")
+    dead = VaultFacts("cluster", reachable=False, error="no route to host")
     assert finding_keys(assess_status(make_facts(vaults=(busy, dead))), AT_RISK) == [VAULTS_BUSY, "vault/cluster"]
 
 
 def test_empty_vault_is_reported() -> None:
     """Discovered databases have no configured names, so only the empty vault shows that they are missing."""
-    empty = VaultFacts("databases", answers=True, error="there is no repository yet")
-    full = VaultFacts("cluster", answers=True, points=1)
+    empty = VaultFacts("databases", reachable=True, error="there is no repository yet")
+    full = VaultFacts("cluster", reachable=True, points=1)
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full))), AT_RISK) == [
         "vault/databases/empty"
     ]
     assert (
-        finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(replace(empty, in_parts=True), full))), AT_RISK) == []
+        finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(replace(empty, has_pod_repositories=True), full))), AT_RISK) == []
     )
     idle = JobFacts("backup/databases", "backup", failing=False, succeeded="2026-03-01T11:00:00Z")
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full), jobs=(idle,))), AT_RISK) == [], (
@@ -298,11 +298,11 @@ def test_problem_key_is_independent_of_the_point_id() -> None:
 
 def test_locked_vault_does_not_make_its_backups_look_stale() -> None:
     """The other vault lists only an old backup of the database."""
-    busy = VaultFacts("databases", answers=False, error="it is locked", every=6 * 3600, busy=True)
+    busy = VaultFacts("databases", reachable=False, error="it is locked", every=6 * 3600, busy=True)
     old = point(NOON - 400 * HOUR, [source(), source("datastore", vault="cluster")])
     recent = point(NOON, [source("datastore", vault="cluster")], verified="restored", tail="def456")
     result = assess_status(
-        make_facts(recent, old, vaults=(busy, VaultFacts("cluster", answers=True, every=86400, points=2)))
+        make_facts(recent, old, vaults=(busy, VaultFacts("cluster", reachable=True, every=86400, points=2)))
     )
     assert (set(result.unknown), finding_keys(result, AT_RISK)) == ({"database/billing"}, [VAULTS_BUSY])
     assert not any("TOO OLD" in line for line in status_report.render_status_text(result))

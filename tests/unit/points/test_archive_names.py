@@ -30,7 +30,7 @@ def test_slug_has_only_safe_characters(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first", "second"),
     [
         ("database/a", "database-a"),
         ("a/b", "a b"),
@@ -42,8 +42,8 @@ def test_slug_has_only_safe_characters(text: str) -> None:
         ("-a", "a"),
     ],
 )
-def test_similar_texts_have_different_slugs(one: str, other: str) -> None:
-    assert archive_names.slug(one) != archive_names.slug(other)
+def test_similar_texts_have_different_slugs(first: str, second: str) -> None:
+    assert archive_names.slug(first) != archive_names.slug(second)
 
 
 @given(st.sets(_TEXT.filter(lambda text: not re.fullmatch(r"[A-Za-z0-9_-]*", text)), max_size=30))
@@ -78,9 +78,9 @@ def test_point_id_contains_its_time(created: datetime) -> None:
 
 
 @given(_MOMENTS, _MOMENTS)
-def test_point_ids_sort_by_time(one: datetime, other: datetime) -> None:
-    if one.replace(microsecond=0) < other.replace(microsecond=0):
-        assert archive_names.new_point_id(one) < archive_names.new_point_id(other)
+def test_point_ids_sort_by_time(first: datetime, second: datetime) -> None:
+    if first.replace(microsecond=0) < second.replace(microsecond=0):
+        assert archive_names.new_point_id(first) < archive_names.new_point_id(second)
 
 
 @pytest.mark.parametrize("point", ["20260231T000000Z-abc123", "20260101T250000Z-abc123", "x", ""])

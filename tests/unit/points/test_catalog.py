@@ -178,13 +178,13 @@ def test_partial_verifications_add_up() -> None:
     """A point is verified once all its sources are, as of the oldest of those verifications."""
     store = Vaults()
     point = store.seal(NOON, ("cluster", "databases"))
-    for day, level, taken, verified in (
+    for day, level, indexes, verified in (
         ("02", "restored", (0,), None),
         ("03", "checksums", (1,), Verification("2026-03-02T00:00:00Z", "checksums")),
         ("04", "restored", (1,), Verification("2026-03-02T00:00:00Z", "restored")),
         ("05", "checksums", None, Verification("2026-03-02T00:00:00Z", "restored")),
     ):
-        record = encode_verification(point, Verification(f"2026-03-{day}T00:00:00Z", level, taken), builders.signer())
+        record = encode_verification(point, Verification(f"2026-03-{day}T00:00:00Z", level, indexes), builders.signer())
         for vault in store.archives:
             store.put(vault, f"docfast.{point}.verified-202603{day}T000000Z", record)
         assert store.catalog().points[0].verified == verified
@@ -236,11 +236,11 @@ def test_forged_or_replayed_verification_is_ignored() -> None:
 
 def test_point_is_found_by_unique_id_prefix() -> None:
     store = Vaults()
-    one = store.seal(NOON)
-    other = store.seal(NOON - timedelta(days=1))
+    first = store.seal(NOON)
+    second = store.seal(NOON - timedelta(days=1))
     catalog = store.catalog()
-    assert catalog.find(one[:9]).id == one
-    assert catalog.find(other).id == other
+    assert catalog.find(first[:9]).id == first
+    assert catalog.find(second).id == second
     with pytest.raises(NoSuchPoint, match="2 recovery points"):
         catalog.find("20260")
     with pytest.raises(NoSuchPoint, match="no recovery point"):

@@ -14,15 +14,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed, WrongKey
-from drkit.points import descriptor as descriptors
+from drkit.points.descriptor import (
+    FAILED,
+    OK,
+    Descriptor,
+    SourceEntry,
+    Verification,
+    canonical_json,
+    decode_descriptor,
+    decode_summary,
+    decode_verification,
+    encode_descriptor,
+    encode_summary,
+    encode_verification,
+)
 from tests.unit import builders
 
 SIGNER = builders.signer()
 VERIFIER = builders.verifier(SIGNER)
-ODD = builders.source('database/Größe {now} "x"\n数据', details={"proof": {"tables": {'public."a b"': {"rows": 3}}}})
+ODD = builders.source('database/Größe {now} "x"\n数据', details={"fingerprint": {"tables": {'public."a b"': {"rows": 3}}}})
 SEALED = builders.descriptor(sources=(ODD, builders.failed("database/gone")))
-TEXT = descriptors.encode_descriptor(SEALED, SIGNER)
-COMMENT = descriptors.encode_summary(SEALED, TEXT, SIGNER)
+TEXT = encode_descriptor(SEALED, SIGNER)
+COMMENT = encode_summary(SEALED, TEXT, SIGNER)
 
 _NAMES = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 _JSON = st.recursive(
@@ -31,11 +44,11 @@ _JSON = st.recursive(
     max_leaves=8,
 )
 _SOURCES = st.builds(
-    descriptors.SourceEntry,
+    SourceEntry,
     name=_NAMES.filter(bool),
     kind=st.just("database"),
     vault=st.just("databases"),
-    status=st.sampled_from([descriptors.OK, descriptors.FAILED]),
+    status=st.sampled_from([OK, FAILED]),
     size=st.integers(0, 2**63),
     sha256=_NAMES,
     error=_NAMES,
@@ -54,12 +67,12 @@ def _comment(body: bytes, signature: str | None = None) -> str:
 
 @given(st.lists(_SOURCES, max_size=4), _NAMES, st.dictionaries(_NAMES, _JSON, max_size=3))
 def test_descriptor_and_summary_round_trip(
-    sources: list[descriptors.SourceEntry], cluster: str, versions: dict[str, Any]
+    sources: list[SourceEntry], cluster: str, versions: dict[str, Any]
 ) -> None:
     sealed = replace(SEALED, sources=tuple(sources), cluster=cluster, versions=versions)
-    text = descriptors.encode_descriptor(sealed, SIGNER)
-    assert descriptors.decode_descriptor(text, VERIFIER, _sha256(text)) == sealed
-    summary = descriptors.decode_summary(descriptors.encode_summary(sealed, text, SIGNER), VERIFIER)
+    text = encode_descriptor(sealed, SIGNER)
+    assert decode_descriptor(text, VERIFIER, _sha256(text)) == sealed
+    summary = decode_summary(encode_summary(sealed, text, SIGNER), VERIFIER)
     assert (summary.id, summary.cluster, summary.complete) == (sealed.id, cluster, sealed.complete)
     assert summary.sources == tuple(replace(source, details={}) for source in sources)
     assert summary.sha256 == _sha256(text)
@@ -70,7 +83,7 @@ def test_changed_byte_is_rejected(position: int, difference: int) -> None:
     changed = bytearray(TEXT)
     changed[position] ^= difference
     with pytest.raises(VerificationFailed):
-        descriptors.decode_descriptor(bytes(changed), VERIFIER, _sha256(TEXT))
+        decode_descriptor(bytes(changed), VERIFIER, _sha256(TEXT))
 
 
 @given(st.integers(0, len(TEXT) - 1), st.integers(1, 255))
@@ -78,7 +91,7 @@ def test_signature_protects_content_when_the_checksum_is_forged(position: int, d
     changed = bytearray(TEXT)
     changed[position] ^= difference
     try:
-        decoded = descriptors.decode_descriptor(bytes(changed), VERIFIER, _sha256(bytes(changed)))
+        decoded = decode_descriptor(bytes(changed), VERIFIER, _sha256(bytes(changed)))
     except (VerificationFailed, WrongKey):
         return
     assert decoded == SEALED
@@ -88,67 +101,67 @@ def test_signature_protects_content_when_the_checksum_is_forged(position: int, d
 def test_changed_comment_is_rejected_or_decodes_identically(position: int, character: str) -> None:
     changed = COMMENT[:position] + character + COMMENT[position + 1 :]
     try:
-        decoded = descriptors.decode_summary(changed, VERIFIER)
+        decoded = decode_summary(changed, VERIFIER)
     except (VerificationFailed, WrongKey):
         return
-    assert decoded == descriptors.decode_summary(COMMENT, VERIFIER)
+    assert decoded == decode_summary(COMMENT, VERIFIER)
 
 
 @given(st.text() | st.text().map("drkit1.".__add__) | st.binary().map(lambda body: _comment(body, "AAAA")))
 def test_arbitrary_comment_raises_a_drkit_error(comment: str) -> None:
     with pytest.raises(DrkitError):
-        descriptors.decode_summary(comment, VERIFIER)
+        decode_summary(comment, VERIFIER)
 
 
 def test_truncated_comment_is_rejected() -> None:
     for length in range(len(COMMENT)):
         with pytest.raises(VerificationFailed):
-            descriptors.decode_summary(COMMENT[:length].rstrip("="), VERIFIER)
+            decode_summary(COMMENT[:length].rstrip("="), VERIFIER)
 
 
 def test_decompression_bomb_is_rejected() -> None:
     bomb = _comment(b" " * (64 * 1024 * 1024))
     assert len(bomb) < 100_000
     with pytest.raises(VerificationFailed, match="malformed"):
-        descriptors.decode_summary(bomb, VERIFIER)
+        decode_summary(bomb, VERIFIER)
 
 
 def test_deeply_nested_json_is_rejected() -> None:
     body = b"[" * 100_000
     with pytest.raises(VerificationFailed):
-        descriptors.decode_summary(_comment(body), VERIFIER)
+        decode_summary(_comment(body), VERIFIER)
     with pytest.raises(VerificationFailed):
-        descriptors.decode_descriptor(body, VERIFIER, _sha256(body))
+        decode_descriptor(body, VERIFIER, _sha256(body))
 
 
 def test_untrusted_key_is_rejected() -> None:
     other = builders.signer(2)
-    text = descriptors.encode_descriptor(SEALED, other)
+    text = encode_descriptor(SEALED, other)
     with pytest.raises(WrongKey, match="not trusted"):
-        descriptors.decode_descriptor(text, VERIFIER, _sha256(text))
+        decode_descriptor(text, VERIFIER, _sha256(text))
     with pytest.raises(WrongKey, match="not trusted"):
-        descriptors.decode_summary(descriptors.encode_summary(SEALED, text, other), VERIFIER)
+        decode_summary(encode_summary(SEALED, text, other), VERIFIER)
 
 
 def test_signature_must_match_the_claimed_key() -> None:
     document = json.loads(TEXT)
-    document["signature"] = builders.signer(2).sign(descriptors.canonical_json(document["descriptor"]))
+    document["signature"] = builders.signer(2).sign(canonical_json(document["descriptor"]))
     text = json.dumps(document).encode()
     with pytest.raises(VerificationFailed):
-        descriptors.decode_descriptor(text, VERIFIER, _sha256(text))
+        decode_descriptor(text, VERIFIER, _sha256(text))
 
 
 def test_unknown_format_is_rejected() -> None:
     body = {**SEALED.as_json(), "format": 2}
-    signature = SIGNER.sign(descriptors.canonical_json(body))
+    signature = SIGNER.sign(canonical_json(body))
     text = json.dumps({"descriptor": body, "key": SIGNER.public, "signature": signature}).encode()
     with pytest.raises(VerificationFailed, match="format 2"):
-        descriptors.decode_descriptor(text, VERIFIER, _sha256(text))
+        decode_descriptor(text, VERIFIER, _sha256(text))
 
 
 def test_comment_is_short_and_needs_no_escaping() -> None:
     many = replace(SEALED, sources=tuple(builders.source(f"database/{number}") for number in range(100)))
-    comment = descriptors.encode_summary(many, TEXT, SIGNER)
+    comment = encode_summary(many, TEXT, SIGNER)
     assert comment.isascii()
     assert comment.isprintable()
     assert not set(comment) & set("{}'\" \\")
@@ -158,7 +171,7 @@ def test_comment_is_short_and_needs_no_escaping() -> None:
 def test_summary_of_many_sources_fits_into_one_argument() -> None:
     """Linux limits an argument to 128 KiB."""
 
-    def sealed(count: int) -> descriptors.Descriptor:
+    def sealed(count: int) -> Descriptor:
         def digest(number: int) -> str:
             return hashlib.sha256(str(number).encode()).hexdigest()
 
@@ -168,31 +181,31 @@ def test_summary_of_many_sources_fits_into_one_argument() -> None:
         )
         return replace(SEALED, sources=tuple(sources))
 
-    comment = descriptors.encode_summary(sealed(1500), TEXT, SIGNER)
+    comment = encode_summary(sealed(1500), TEXT, SIGNER)
     assert len(comment) < 128 * 1024
-    found = descriptors.decode_summary(comment, VERIFIER).sources
+    found = decode_summary(comment, VERIFIER).sources
     assert [(source.name, source.archive_id) for source in found[:1]] == [
         ("database/a/1", hashlib.sha256(b"1").hexdigest())
     ]
     with pytest.raises(BackupFailed, match="too many"):
-        descriptors.encode_summary(sealed(6000), TEXT, SIGNER)
+        encode_summary(sealed(6000), TEXT, SIGNER)
 
 
 def test_verification_record_is_compact_and_its_sources_are_signed() -> None:
-    record = descriptors.Verification("2026-03-02T00:00:00Z", "restored", tuple(range(0, 1000, 2)))
-    comment = descriptors.encode_verification(SEALED.id, record, SIGNER)
-    assert descriptors.decode_verification(SEALED.id, comment, VERIFIER) == record
+    record = Verification("2026-03-02T00:00:00Z", "restored", tuple(range(0, 1000, 2)))
+    comment = encode_verification(SEALED.id, record, SIGNER)
+    assert decode_verification(SEALED.id, comment, VERIFIER) == record
     assert len(comment) < 4000
     marker, packed, signature = comment.split(".")
     tampered = base64.urlsafe_b64decode(packed).replace(b"[0,2,", b"[0,1,")
     with pytest.raises(VerificationFailed):
-        descriptors.decode_verification(
+        decode_verification(
             SEALED.id, f"{marker}.{base64.urlsafe_b64encode(tampered).decode()}.{signature}", VERIFIER
         )
 
 
 def test_verification_record_without_sources_covers_all() -> None:
-    body = descriptors.canonical_json(
+    body = canonical_json(
         {
             "kind": "verified",
             "key": SIGNER.public,
@@ -200,13 +213,13 @@ def test_verification_record_without_sources_covers_all() -> None:
         }
     )
     comment = f"drkit1-verified.{base64.urlsafe_b64encode(body).decode()}.{SIGNER.sign(body)}"
-    record = descriptors.Verification("2026-03-02T00:00:00Z", "restored")
-    assert descriptors.decode_verification(SEALED.id, comment, VERIFIER) == record
-    assert descriptors.encode_verification(SEALED.id, record, SIGNER) == comment
+    record = Verification("2026-03-02T00:00:00Z", "restored")
+    assert decode_verification(SEALED.id, comment, VERIFIER) == record
+    assert encode_verification(SEALED.id, record, SIGNER) == comment
 
 
 def test_failed_source_marks_the_point_incomplete() -> None:
-    summary = descriptors.decode_summary(COMMENT, VERIFIER)
+    summary = decode_summary(COMMENT, VERIFIER)
     assert not SEALED.complete
     assert not summary.complete
     assert [source.name for source in summary.complete_sources] == [ODD.name]

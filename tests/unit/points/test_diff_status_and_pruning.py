@@ -25,19 +25,19 @@ def _archives(*names: str) -> list[Archive]:
 
 
 def _with_tables(**rows: int) -> dict[str, object]:
-    return {"proof": {"tables": {name: {"rows": count} for name, count in rows.items()}}}
+    return {"fingerprint": {"tables": {name: {"rows": count} for name, count in rows.items()}}}
 
 
 def test_point_does_not_differ_from_itself() -> None:
-    one = descriptor(sources=[source(details=_with_tables(a=1)), failed("database/x")])
-    assert diff.diff_descriptors(one, one) == ()
+    first = descriptor(sources=[source(details=_with_tables(a=1)), failed("database/x")])
+    assert diff.diff_descriptors(first, first) == ()
 
 
 def test_tables_and_row_counts_are_compared() -> None:
     old = descriptor(sources=[source(details=_with_tables(gone=5, same=1, grown=2))])
     new = descriptor(sources=[source(details=_with_tables(same=1, grown=3, new=0))])
     assert [
-        (change.what, change.change, change.before, change.after) for change in diff.diff_descriptors(old, new)
+        (change.item, change.change, change.before, change.after) for change in diff.diff_descriptors(old, new)
     ] == [
         ("table gone", "removed", 5, None),
         ("table grown", "changed", 2, 3),
@@ -53,7 +53,7 @@ def test_sources_versions_and_sizes_are_compared() -> None:
                 size=10,
                 details={
                     "versions": {"postgresql": "16.1", "extensions": {"citext": "1.5"}},
-                    "proof": {"sequences": {"s": [1, True, 1]}, "large_objects": 1},
+                    "fingerprint": {"sequences": {"s": [1, True, 1]}, "large_objects": 1},
                 },
             ),
             source("database/b"),
@@ -67,14 +67,14 @@ def test_sources_versions_and_sizes_are_compared() -> None:
                 size=20,
                 details={
                     "versions": {"postgresql": "17.0", "extensions": {"citext": "1.6"}},
-                    "proof": {"sequences": {"s": [9, True, 1]}, "large_objects": 2},
+                    "fingerprint": {"sequences": {"s": [9, True, 1]}, "large_objects": 2},
                 },
             ),
             failed("database/b"),
             source("database/d"),
         ]
     )
-    assert [(change.source, change.what, change.change) for change in diff.diff_descriptors(old, new)] == [
+    assert [(change.source, change.item, change.change) for change in diff.diff_descriptors(old, new)] == [
         ("database/a", "sequence s", "changed"),
         ("database/a", "extension citext", "changed"),
         ("database/a", "PostgreSQL", "changed"),
@@ -89,11 +89,11 @@ def test_sources_versions_and_sizes_are_compared() -> None:
 def test_checksums_are_compared_only_if_both_points_have_them() -> None:
 
     def details(checksum: str | None) -> dict[str, object]:
-        return {"proof": {"tables": {"t": {"rows": 1, **({"checksum": checksum} if checksum else {})}}}}
+        return {"fingerprint": {"tables": {"t": {"rows": 1, **({"checksum": checksum} if checksum else {})}}}}
 
-    one, other, without = (descriptor(sources=[source(details=details(value))]) for value in ("x", "y", None))
-    assert [change.what for change in diff.diff_descriptors(one, other)] == ["contents of table t"]
-    assert diff.diff_descriptors(one, without) == ()
+    first, second, without = (descriptor(sources=[source(details=details(value))]) for value in ("x", "y", None))
+    assert [change.item for change in diff.diff_descriptors(first, second)] == ["contents of table t"]
+    assert diff.diff_descriptors(first, without) == ()
 
 
 def _config(*names: str) -> Config:
@@ -111,7 +111,7 @@ def test_status_shows_age_and_last_verification_of_each_source() -> None:
     result = recoverability.assess_recoverability(
         _config("a", "b", "never"), Catalog((newest, older)), NOON + HOUR, None
     )
-    assert [(entry.source, entry.point, entry.age, bool(entry.proven)) for entry in result.sources] == [
+    assert [(entry.source, entry.point, entry.age, bool(entry.verified_at)) for entry in result.sources] == [
         ("database/a", newest.id, 3600, True),
         ("database/b", older.id, 7200, True),
         ("database/never", None, None, False),
@@ -122,9 +122,9 @@ def test_status_shows_age_and_last_verification_of_each_source() -> None:
 
 
 def test_source_is_verified_only_if_it_was_restored_itself() -> None:
-    partly = point(NOON, [source("database/a"), source("database/b")], verified="restored", taken=(1,))
+    partly = point(NOON, [source("database/a"), source("database/b")], verified="restored", verified_indexes=(1,))
     result = recoverability.assess_recoverability(_config(), Catalog((partly,)), NOON, None)
-    assert [(entry.source, bool(entry.proven)) for entry in result.sources] == [
+    assert [(entry.source, bool(entry.verified_at)) for entry in result.sources] == [
         ("database/a", False),
         ("database/b", True),
     ]
@@ -141,10 +141,10 @@ def test_databases_of_other_backup_jobs_do_not_count_as_dropped() -> None:
     )
     result = recoverability.assess_recoverability(config, Catalog(points), NOON, None)
     assert len(result.sources) == 7
-    assert [entry.source for entry in result.sources if entry.gone] == ["database/a/x/old"]
+    assert [entry.source for entry in result.sources if entry.removed] == ["database/a/x/old"]
     unreachable = point(NOON + HOUR, [failed("database/a/x")])
     assert not any(
-        entry.gone
+        entry.removed
         for entry in recoverability.assess_recoverability(config, Catalog((unreachable, *points)), NOON, None).sources
     )
 

@@ -185,9 +185,9 @@ def prune(storage: Vaults, keep: RetentionPolicy) -> None:
     points = storage.catalog().points
     for vault in BOTH:
         in_vault = [point for point in points if vault in point.vaults]
-        kept = retention.points_to_keep(in_vault, keep, vault)
+        retained = retention.points_to_keep(in_vault, keep, vault)
         for point in in_vault:
-            if point.id not in kept:
+            if point.id not in retained:
                 storage.remove(vault, point.id)
 
 
@@ -236,8 +236,8 @@ def test_local_records_are_bounded_by_retention(
         now += hours * HOUR
         storage.seal(now)
         records = with_sealed_point("docfast", records, storage.listings("databases")[0], keep, VERIFIER)
-    kept = retention.points_to_keep(storage.catalog("databases").points, keep, "databases")
-    assert {name.split(".")[1] for name in records.archives} == set(kept)
+    retained = retention.points_to_keep(storage.catalog("databases").points, keep, "databases")
+    assert {name.split(".")[1] for name in records.archives} == set(retained)
 
 
 class Machines:

@@ -62,10 +62,10 @@ def _borg_keeps(points: list[Point], keep: dict[str, int]) -> dict[str, Any]:
 @given(_AGES, _KEEP)
 def test_points_that_borg_keeps_are_kept_by_the_same_rule(ages: list[int], keep: dict[str, int]) -> None:
     points = _points(ages)
-    kept = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+    retained = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
     for archive, (rule, number) in _borg_keeps(points, keep).items():
         oldest = rule.endswith("[oldest]")
-        assert kept[archive] == (f"{rule.removesuffix('[oldest]')} oldest" if oldest else f"{rule} {number}")
+        assert retained[archive] == (f"{rule.removesuffix('[oldest]')} oldest" if oldest else f"{rule} {number}")
 
 
 @given(_AGES, _KEEP)
@@ -90,7 +90,7 @@ _RUN_OUTCOMES = st.lists(
 
 @given(_RUN_OUTCOMES, _KEEP)
 def test_the_last_good_copy_survives_every_rule(
-    fates: list[tuple[int, dict[str, bool], bool]], keep: dict[str, int]
+    runs: list[tuple[int, dict[str, bool], bool]], keep: dict[str, int]
 ) -> None:
     """The newest complete point, the newest verified point and the last copy of each source are kept."""
     points = [
@@ -100,22 +100,22 @@ def test_the_last_good_copy_survives_every_rule(
             verified="restored" if verified else None,
             tail=f"{age:06x}",
         )
-        for age, sources, verified in sorted(fates, key=lambda run: run[0])
+        for age, sources, verified in sorted(runs, key=lambda run: run[0])
     ]
-    kept = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
+    retained = retention.points_to_keep(points, RetentionPolicy(**keep), "databases")
     for good in (
         [backup for backup in points if backup.complete],
         [backup for backup in points if backup.verified],
-        *([backup for backup in points if name in {one.name for one in backup.complete_sources}]
+        *([backup for backup in points if name in {entry.name for entry in backup.complete_sources}]
           for name in ("database/a", "database/b", "globals/a")),
     ):  # fmt: skip
-        assert not good or good[0].id in kept
+        assert not good or good[0].id in retained
 
 
 def test_point_counts_as_verified_only_in_vaults_it_was_fully_verified_in() -> None:
     both = [source("database/a"), source("database/b"), source("datastore", vault="cluster")]
     old = point(NOON - timedelta(days=3), both, verified="restored", tail="aaaaaa")
-    partly = point(NOON - timedelta(days=2), both, verified="restored", taken=(0, 2), tail="bbbbbb")
+    partly = point(NOON - timedelta(days=2), both, verified="restored", verified_indexes=(0, 2), tail="bbbbbb")
     points = [point(NOON, both, tail="cccccc"), partly, old]
     rules = RetentionPolicy(daily=1, weekly=0)
     assert retention.points_to_keep(points, rules, "databases") == {points[0].id: "daily 1", old.id: "newest verified"}
@@ -129,18 +129,18 @@ def test_database_points_do_not_displace_cluster_points() -> None:
         for hours, name in ((1, "database/billing"), (7, "database/billing"), (9, "manifests"))
     ]
     rules = RetentionPolicy(daily=7, weekly=0)
-    kept = [backup for backup in points if backup.id in retention.points_to_keep(points, rules, "offsite")]
-    assert [backup.summary.sources[0].kind for backup in kept] == ["database", "manifests"] * 7
+    retained = [backup for backup in points if backup.id in retention.points_to_keep(points, rules, "offsite")]
+    assert [backup.summary.sources[0].kind for backup in retained] == ["database", "manifests"] * 7
     assert list(retention.points_to_keep(points, rules, "elsewhere")) == [points[0].id]
 
 
 def _retained_days(points: list[Point], name: str, rules: RetentionPolicy) -> list[str]:
     """Return the days for which retention keeps a complete copy of the source."""
-    kept = retention.points_to_keep(points, rules, "databases")
+    retained = retention.points_to_keep(points, rules, "databases")
     return [
         f"{backup.created:%m-%d}"
         for backup in points
-        if backup.id in kept and name in {s.name for s in backup.complete_sources}
+        if backup.id in retained and name in {s.name for s in backup.complete_sources}
     ]
 
 
@@ -206,14 +206,14 @@ def test_empty_vault_keeps_nothing() -> None:
 def test_point_is_not_kept_for_its_sources_in_another_vault() -> None:
     mixed = [source("database/a"), source("datastore", vault="cluster")]
     old = point(NOON - timedelta(days=40), mixed, tail="aaaaaa")
-    for vault, own in (("databases", mixed[0]), ("cluster", mixed[1])):
-        newer = point(NOON, [own], tail="bbbbbb")
+    for vault, vault_source in (("databases", mixed[0]), ("cluster", mixed[1])):
+        newer = point(NOON, [vault_source], tail="bbbbbb")
         assert set(retention.points_to_keep([newer, old], RetentionPolicy(daily=1, weekly=0), vault)) == {newer.id}
 
 
 def test_seven_days_and_four_weeks_are_kept_by_default() -> None:
     points = [point(NOON - timedelta(hours=6 * number), tail=f"{number:06x}") for number in range(4 * 60)]
-    kept = retention.points_to_keep(points, RetentionPolicy(), "databases")
-    assert list(kept.values()) == [f"daily {number}" for number in range(1, 8)] + [
+    retained = retention.points_to_keep(points, RetentionPolicy(), "databases")
+    assert list(retained.values()) == [f"daily {number}" for number in range(1, 8)] + [
         f"weekly {number}" for number in range(1, 5)
     ]

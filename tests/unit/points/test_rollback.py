@@ -10,7 +10,7 @@ from drkit.vault.vault import VaultListing
 from tests.unit.builders import signer, verifier
 
 KEPT, LOST, LATER = (f"2026030{day}T030000Z-abcdef" for day in (1, 2, 4))
-RECORD = accepted_losses.Rollback(cluster="shop", vault="databases", at="2026-03-03T00:00:00Z", kept=[KEPT])
+RECORD = accepted_losses.Rollback(cluster="shop", vault="databases", at="2026-03-03T00:00:00Z", remaining=[KEPT])
 
 
 def test_later_deletions_are_not_excused() -> None:
@@ -27,7 +27,7 @@ def test_forged_and_copied_records_are_ignored() -> None:
     assert accepted_losses.accepted_rollbacks("shop", listing, verifier(signer())) == [RECORD]
     assert accepted_losses.accepted_rollbacks("shop", listing, verifier(signer(2))) == []
     assert accepted_losses.accepted_rollbacks("shop", replace(listing, vault="offsite"), verifier(signer())) == []
-    body = accepted_losses.encode_rollback(replace(RECORD, kept=[]), signer()).rpartition(".")[0]
+    body = accepted_losses.encode_rollback(replace(RECORD, remaining=[]), signer()).rpartition(".")[0]
     for forged in (f"{body}.{comment.rpartition('.')[2]}", "", "W10=.x"):
         assert (
             accepted_losses.accepted_rollbacks(

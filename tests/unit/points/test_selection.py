@@ -83,7 +83,7 @@ def test_dropped_database_is_restored_only_by_name_or_time() -> None:
     assert [choice.source.name for choice in named.chosen] == [B]
     by_kind = select_newest([newest, older], only=["databases"], expected=ExpectedSources())
     assert [choice.source.name for choice in by_kind.chosen] == [A]
-    assert any(f"--only {B}" in warning for warning in by_kind.warnings), "whoever meant it is told how"
+    assert any(f"--only {B}" in warning for warning in by_kind.warnings), "the hint explains how to select it"
     earlier = select_newest([newest, older], at=NOON - HOUR, expected=ExpectedSources())
     assert len(earlier.chosen) == 2
 
@@ -108,17 +108,17 @@ def test_complete_points_cause_no_warnings() -> None:
     assert select_newest(points).warnings == ()
 
 
-@pytest.mark.parametrize(("hours_ago", "says"), [(None, "yet"), (9, "by that time")])
-def test_no_matching_backup_is_an_error(hours_ago: int | None, says: str) -> None:
+@pytest.mark.parametrize(("hours_ago", "message"), [(None, "yet"), (9, "by that time")])
+def test_no_matching_backup_is_an_error(hours_ago: int | None, message: str) -> None:
     points = [] if hours_ago is None else [point(NOON, [source(A)])]
-    with pytest.raises(NoSuchPoint, match=says):
+    with pytest.raises(NoSuchPoint, match=message):
         _selected_points(points, hours_ago)
 
 
 _POINTS = st.lists(
     st.tuples(
         st.integers(0, 20),
-        st.dictionaries(st.sampled_from("abcd"), st.sampled_from(["whole", "failed", "gone"]), min_size=1),
+        st.dictionaries(st.sampled_from("abcd"), st.sampled_from(["complete", "failed", "missing"]), min_size=1),
     ),
     min_size=1,
     max_size=8,
@@ -128,7 +128,7 @@ _POINTS = st.lists(
 
 @given(_POINTS, st.integers(-1, 21))
 def test_recovery_set_has_the_newest_complete_copies_at_any_time(
-    made: list[tuple[int, dict[str, str]]], hours_ago: int
+    runs: list[tuple[int, dict[str, str]]], hours_ago: int
 ) -> None:
     points = [
         point(
@@ -137,14 +137,14 @@ def test_recovery_set_has_the_newest_complete_copies_at_any_time(
                 failed(f"database/{name}") if status == "failed" else source(f"database/{name}")
                 for name, status in statuses.items()
             ],
-            missing=[f"database/{name}" for name, status in statuses.items() if status == "gone"],
+            missing=[f"database/{name}" for name, status in statuses.items() if status == "missing"],
         )
-        for hours, statuses in sorted(made, key=lambda run: run[0])
+        for hours, statuses in sorted(runs, key=lambda run: run[0])
     ]
     expected: dict[str, int] = {}
-    for hours, statuses in made:
+    for hours, statuses in runs:
         for name, status in statuses.items():
-            if status == "whole" and hours >= hours_ago:
+            if status == "complete" and hours >= hours_ago:
                 expected[f"database/{name}"] = min(hours, expected.get(f"database/{name}", 99))
     if not expected:
         with pytest.raises(NoSuchPoint):
@@ -222,7 +222,7 @@ def test_only_option_selects_exactly_the_named_sources() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "wanted", "meant"),
+    ("name", "pattern", "expected"),
     [
         ("database/postgres/main-db/docfast", "database/postgres/main-db/docfast", True),
         ("database/postgres/main-db/docfast", "database/main-db/docfast", True),
@@ -245,5 +245,5 @@ def test_only_option_selects_exactly_the_named_sources() -> None:
         ("database/a b/{x}", "database/{x}", True),
     ],
 )
-def test_only_option_matches_kind_name_or_trailing_components(name: str, wanted: str, *, meant: bool) -> None:
-    assert matches_selector(source(name), wanted) is meant
+def test_only_option_matches_kind_name_or_trailing_components(name: str, pattern: str, *, expected: bool) -> None:
+    assert matches_selector(source(name), pattern) is expected

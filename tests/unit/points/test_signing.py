@@ -111,6 +111,6 @@ def test_a_key_can_come_from_the_environment(tmp_path: Path, monkeypatch: pytest
     config = _config(tmp_path / "signing.key")
     signer = signing.load_or_create_signer(config, may_create=True)
     monkeypatch.setenv("DRKIT_KEY", (tmp_path / "signing.key").read_text())
-    elsewhere = config.model_copy(update={"signing_key": Secret(env="DRKIT_KEY")})
-    assert signing.load_or_create_signer(elsewhere, may_create=False).public == signer.public
-    assert signing.load_verifier(elsewhere).keys == {signer.public}
+    env_config = config.model_copy(update={"signing_key": Secret(env="DRKIT_KEY")})
+    assert signing.load_or_create_signer(env_config, may_create=False).public == signer.public
+    assert signing.load_verifier(env_config).keys == {signer.public}

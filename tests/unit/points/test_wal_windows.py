@@ -85,7 +85,7 @@ def test_the_vault_exists_only_with_continuous_archiving(continuous: str, urls: 
     assert [vault.url for vault in config.vaults.values()] == urls
 
 
-@pytest.mark.parametrize(("recovered", "kept"), [("abc", True), ("ab", False), ("acd", False), ("", False)])
-def test_the_drill_tolerates_only_the_loss_of_the_last_minute(recovered: str, *, kept: bool) -> None:
+@pytest.mark.parametrize(("recovered", "passes"), [("abc", True), ("ab", False), ("acd", False), ("", False)])
+def test_the_drill_tolerates_only_the_loss_of_the_last_minute(recovered: str, *, passes: bool) -> None:
     writes = [AttemptedWrite(key, 40.0 * number) for number, key in enumerate("abcd")]
-    assert account_for_writes(writes, set(recovered))["kept"] is kept
+    assert account_for_writes(writes, set(recovered))["rpo_met"] is passes

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING
 
-from drkit.points import descriptor as descriptors
 from drkit.points.catalog import Catalog, build_catalog
+from drkit.points.descriptor import FAILED, encode_descriptor, encode_summary
 from drkit.vault.vault import Archive, VaultListing
 from tests.unit import builders
 from tests.unit.builders import source
@@ -47,7 +47,7 @@ class Vaults:
             stored = self.put(vault, archive)
             sources.append(source(f"database/{vault}", vault=vault, archive=archive, archive_id=stored))
         sealed = builders.descriptor(created, sources)
-        comment = descriptors.encode_summary(sealed, descriptors.encode_descriptor(sealed, key), key)
+        comment = encode_summary(sealed, encode_descriptor(sealed, key), key)
         for vault in vaults:
             self.put(vault, f"docfast.{point}.point", comment)
         return point
@@ -57,12 +57,12 @@ class Vaults:
         point = builders.point_id(builders.NOON)
         sources = []
         for vault, status in zip(self.archives, statuses, strict=True):
-            stored = self.put(vault, archive := f"docfast.{point}.datastore") if status != descriptors.FAILED else ""
+            stored = self.put(vault, archive := f"docfast.{point}.datastore") if status != FAILED else ""
             sources.append(
                 source("datastore", vault=vault, status=status, archive=archive if stored else "", archive_id=stored)
             )
         sealed = builders.descriptor(builders.NOON, sources)
-        comment = descriptors.encode_summary(sealed, descriptors.encode_descriptor(sealed, SIGNER), SIGNER)
+        comment = encode_summary(sealed, encode_descriptor(sealed, SIGNER), SIGNER)
         for vault in self.archives:
             self.put(vault, f"docfast.{point}.point", comment)
         return sealed

@@ -70,10 +70,10 @@ def test_order_of_rows_and_columns_is_ignored_but_not_swapped_values() -> None:
 def test_each_table_has_the_digest_of_its_lines() -> None:
     """The script has rows that look like statements, names with newlines and quotes, and an empty table."""
     plain = b"1\tone\n2\tCOPY public.fake (a) FROM stdin;\n3\t\\\\.\n"
-    odd = b"--\n\\N\nSELECT pg_catalog.setval('fake', 1, true);\n\n"
+    tricky_rows = b"--\n\\N\nSELECT pg_catalog.setval('fake', 1, true);\n\n"
     assert DIGESTS["public.plain"] == TableDigest(3, _checksum(plain))
     assert DIGESTS["public.empty"] == TableDigest(0, _checksum(b""))
-    assert DIGESTS['"we ird"."new\nline ""quoted"""'] == TableDigest(4, _checksum(odd))
+    assert DIGESTS['"we ird"."new\nline ""quoted"""'] == TableDigest(4, _checksum(tricky_rows))
     assert DIGESTS["public.no_columns"] == TableDigest(2, _checksum(b"\n\n"))
     assert DIGESTS["(large objects)"].lines == 3
     assert DIGESTS["(sequence public.\"it''s a seq\")"] == TableDigest(1, "42 true")
@@ -95,14 +95,14 @@ _ROWS = st.lists(st.binary(max_size=12).filter(lambda row: b"\n" not in row and 
 
 
 @given(_ROWS, _ROWS, st.integers(1, 40))
-def test_arbitrary_rows_are_assigned_to_their_table(one: list[bytes], other: list[bytes], size: int) -> None:
-    tables = {b"a": b"".join(row + b"\n" for row in one), b"b": b"".join(row + b"\n" for row in other)}
+def test_arbitrary_rows_are_assigned_to_their_table(first: list[bytes], second: list[bytes], size: int) -> None:
+    tables = {b"a": b"".join(row + b"\n" for row in first), b"b": b"".join(row + b"\n" for row in second)}
     script = b"".join(
         b"COPY public." + name + b" (x) FROM stdin;\n" + rows + b"\\.\n\n" for name, rows in tables.items()
     )
-    found = _digest([script[begin : begin + size] for begin in range(0, len(script), size)])
+    digests = _digest([script[begin : begin + size] for begin in range(0, len(script), size)])
     for name, rows in tables.items():
-        assert found[f"public.{name.decode()}"] == TableDigest(rows.count(b"\n"), _checksum(rows))
+        assert digests[f"public.{name.decode()}"] == TableDigest(rows.count(b"\n"), _checksum(rows))
 
 
 @pytest.mark.parametrize("end", [b"", b"1\n", b"1\n\\", b"1\n\\."])
@@ -112,10 +112,10 @@ def test_truncated_table_data_is_an_error(end: bytes) -> None:
 
 
 def test_missing_changed_and_unexpected_tables_are_reported() -> None:
-    one, other = TableDigest(1, "x"), TableDigest(2, "y")
-    assert diff_digests({"a": one}, {"a": one}) == []
-    found = diff_digests({"a": one, "b": one}, {"b": other, "c": one})
-    assert [sentence.partition(" ")[0].rstrip(":") for sentence in found] == ["a", "b", "c"]
+    first, second = TableDigest(1, "x"), TableDigest(2, "y")
+    assert diff_digests({"a": first}, {"a": first}) == []
+    differences = diff_digests({"a": first, "b": first}, {"b": second, "c": first})
+    assert [sentence.partition(" ")[0].rstrip(":") for sentence in differences] == ["a", "b", "c"]
 
 
 FINGERPRINT: fingerprints.Fingerprint = {
@@ -137,7 +137,7 @@ def test_equal_fingerprints_have_no_differences() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "says"),
+    ("changed", "message"),
     [
         ({"tables": {"t": FINGERPRINT["tables"]["t"]}}, "table u is missing (expected 0 rows)"),
         ({"tables": {**FINGERPRINT["tables"], "v": {"rows": 1}}}, "table v was not expected (1 rows)"),
@@ -149,9 +149,9 @@ def test_equal_fingerprints_have_no_differences() -> None:
         ({"large_objects": 1}, "1 large objects, expected 2"),
     ],
 )
-def test_each_fingerprint_difference_is_reported(changed: fingerprints.Fingerprint, says: str) -> None:
+def test_each_fingerprint_difference_is_reported(changed: fingerprints.Fingerprint, message: str) -> None:
     (sentence,) = fingerprints.diff_fingerprints(FINGERPRINT, {**FINGERPRINT, **changed})
-    assert says in sentence
+    assert message in sentence
 
 
 def test_sequence_may_be_ahead_of_the_fingerprint() -> None:

@@ -63,9 +63,9 @@ def test_previous_state_round_trips_through_labels(before: Any, first: str, seco
     assert validate_labels(marked) == marked
     assert naming.original_state(marked) == before
     assert naming.unmark_changed(marked) == labels
-    again = naming.mark_changed(second, marked, [])
-    assert naming.original_state(again) == []
-    assert naming.unmark_changed(again) == labels
+    marked_again = naming.mark_changed(second, marked, [])
+    assert naming.original_state(marked_again) == []
+    assert naming.unmark_changed(marked_again) == labels
 
 
 @pytest.mark.parametrize("restore_id", ["", "A", "a_b", "-a", "a" * 64])
@@ -115,7 +115,7 @@ def test_location_outside_the_network_zones_is_refused() -> None:
         server_choices(server(location="nowhere"), [], CATALOG)
 
 
-def raw_server(number: int, name: str, **more: Any) -> dict[str, Any]:
+def raw_server(number: int, name: str, **extra: Any) -> dict[str, Any]:
     """Return a server as stored in a backup."""
     return {
         "id": number,
@@ -126,7 +126,7 @@ def raw_server(number: int, name: str, **more: Any) -> dict[str, Any]:
         "labels": {"cluster": "docfast", naming.CREATED_BY: "earlier"},
         "public_net": {"ipv4": {"ip": f"192.0.2.{number}"}, "ipv6": {"ip": f"2001:db8:{number}::/64"}},
         "private_net": [{"network": 7, "ip": f"10.0.0.{number}"}],
-        **more,
+        **extra,
     }
 
 
@@ -150,15 +150,15 @@ def desired_for(topology: dict[str, Any], **target: Any) -> DesiredResources:
 
 
 def test_all_nodes_are_recreated_unchanged_by_default() -> None:
-    found = desired_for(document())
-    assert [(machine.node_name, machine.role) for machine in found.servers] == [("k3s-mgr", SERVER), ("k3s-w1", AGENT)]
-    assert {machine.server_type for machine in found.servers} == {"cax11"}
-    assert {machine.location for machine in found.servers} == {"nbg1"}
+    desired = desired_for(document())
+    assert [(machine.node_name, machine.role) for machine in desired.servers] == [("k3s-mgr", SERVER), ("k3s-w1", AGENT)]
+    assert {machine.server_type for machine in desired.servers} == {"cax11"}
+    assert {machine.location for machine in desired.servers} == {"nbg1"}
     # A server matched only by its node's self-reported address gets no id, so it is never powered off.
-    assert {(machine.name, machine.id) for machine in found.old_servers} == {("k3s-mgr", None), ("k3s-w1", None)}
+    assert {(machine.name, machine.id) for machine in desired.old_servers} == {("k3s-mgr", None), ("k3s-w1", None)}
     # The label of an earlier restore is not copied.
-    assert naming.CREATED_BY not in found.servers[0].labels
-    assert found.servers[0].labels["cluster"] == "docfast"
+    assert naming.CREATED_BY not in desired.servers[0].labels
+    assert desired.servers[0].labels["cluster"] == "docfast"
 
 
 @pytest.mark.parametrize(("mode", "volumes"), [(ETCD, (7,)), (MANIFESTS, ())])
@@ -166,16 +166,16 @@ def test_only_etcd_mode_reuses_old_volumes(mode: str, volumes: tuple[int, ...]) 
     """Reapplied objects claim new volumes, and a rehearsal leaves the live cluster's volumes alone."""
     plan = RestorePlan("new", cluster_plan.build_cluster_steps(reference(mode)), (), mode=mode)
     target = Target.model_validate({"provider": "hetzner", "server_type": "cax11", "image": "x", "location": "nbg1"})
-    found = resources_for_plan(plan, target, {"hetzner": {"volumes": [{"id": 7, "name": "pvc-1"}]}}, "restore-1", [])
-    assert found.volumes == volumes
-    assert for_rehearsal(found, "2026-03-01T12:00:00Z").volumes == ()
+    desired = resources_for_plan(plan, target, {"hetzner": {"volumes": [{"id": 7, "name": "pvc-1"}]}}, "restore-1", [])
+    assert desired.volumes == volumes
+    assert for_rehearsal(desired, "2026-03-01T12:00:00Z").volumes == ()
 
 
 def test_target_settings_override_the_backup() -> None:
-    found = desired_for(
+    desired = desired_for(
         document(), server_type="cax21", location="hel1", image="debian-12", agents=["k3s-w1"], servers=["k3s-mgr"]
     )
-    assert {(machine.server_type, machine.location, machine.image) for machine in found.servers} == {
+    assert {(machine.server_type, machine.location, machine.image) for machine in desired.servers} == {
         ("cax21", "hel1", "debian-12")
     }
 
@@ -210,7 +210,7 @@ def test_unnamed_image_is_requested_by_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("topology", "target", "says"),
+    ("topology", "target", "message"),
     [
         ({}, {}, "servers"),
         ({}, {"servers": ["a"]}, "server_type"),
@@ -221,15 +221,15 @@ def test_unnamed_image_is_requested_by_id() -> None:
     ],
 )
 def test_missing_target_setting_is_named_in_the_error(
-    topology: dict[str, Any], target: dict[str, Any], says: str
+    topology: dict[str, Any], target: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ConfigurationError, match=says) as caught:
+    with pytest.raises(ConfigurationError, match=message) as caught:
         desired_for(topology, **target)
     assert caught.value.message.startswith("clusters.new.")
 
 
 def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
-    found = desired_for(
+    desired = desired_for(
         {},
         servers=["a"],
         agents=["b"],
@@ -239,15 +239,15 @@ def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
         network="n",
         load_balancer="lb",
     )
-    assert found.network is not None
-    assert (found.network.name, found.network.ip_range) == ("n", "")
-    assert found.balancer is not None
-    assert (found.balancer.kind, found.balancer.targets) == ("", (found.servers[1].name,))
+    assert desired.network is not None
+    assert (desired.network.name, desired.network.ip_range) == ("n", "")
+    assert desired.balancer is not None
+    assert (desired.balancer.kind, desired.balancer.targets) == ("", (desired.servers[1].name,))
 
 
 def test_ssh_target_needs_no_hetzner_resources() -> None:
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1", "address": "192.0.2.1"}]})
-    found = plan_resources(document(networks=[{"name": "a"}]), target, "restore-1", [], section="clusters.spare")
-    assert (found.network, found.firewalls, found.placement_groups, found.balancer) == (None, (), (), None)
-    assert [machine.name for machine in found.servers] == ["s1"]
-    assert [machine.name for machine in found.old_servers] == ["k3s-w1", "k3s-mgr"]
+    desired = plan_resources(document(networks=[{"name": "a"}]), target, "restore-1", [], section="clusters.spare")
+    assert (desired.network, desired.firewalls, desired.placement_groups, desired.balancer) == (None, (), (), None)
+    assert [machine.name for machine in desired.servers] == ["s1"]
+    assert [machine.name for machine in desired.old_servers] == ["k3s-w1", "k3s-mgr"]

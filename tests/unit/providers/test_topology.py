@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from drkit.providers.hetzner.project import ProjectResources
 
 
-def server(number: int, name: str, **more: Any) -> dict[str, Any]:
+def server(number: int, name: str, **extra: Any) -> dict[str, Any]:
     """Return an abridged server in the format of the Hetzner API."""
     return {
         "id": number,
@@ -29,13 +29,13 @@ def server(number: int, name: str, **more: Any) -> dict[str, Any]:
         "public_net": {"ipv4": {"ip": f"192.0.2.{number}"}, "ipv6": None, "firewalls": []},
         "private_net": [{"network": 7, "ip": f"10.0.0.{number}"}],
         "ingoing_traffic": number,
-        **more,
+        **extra,
     }
 
 
 def project() -> ProjectResources:
     """Return a project with a two-server cluster and unrelated resources."""
-    stranger = server(9, "shop", labels={}, private_net=[], placement_group=None)
+    unrelated_server = server(9, "shop", labels={}, private_net=[], placement_group=None)
     balancer = {
         "id": 20,
         "name": "k3s-lb",
@@ -46,9 +46,9 @@ def project() -> ProjectResources:
         "ingoing_traffic": 5,
     }
     to_balancer = {"id": "docfast/A", "name": "@", "type": "A", "ttl": 60, "records": [{"value": "192.0.2.200"}]}
-    elsewhere = {"id": "other/A", "name": "@", "type": "A", "records": [{"value": "203.0.113.1"}]}
+    unrelated_record = {"id": "other/A", "name": "@", "type": "A", "records": [{"value": "203.0.113.1"}]}
     return {
-        "servers": [server(2, "k3s-w1"), stranger, server(1, "k3s-mgr")],
+        "servers": [server(2, "k3s-w1"), unrelated_server, server(1, "k3s-mgr")],
         "networks": [{"id": 7, "name": "k3s"}, {"id": 8, "name": "other"}],
         "firewalls": [
             {"id": 30, "name": "mine", "applied_to": [{"type": "server", "server": {"id": 1}}]},
@@ -66,15 +66,15 @@ def project() -> ProjectResources:
         "volumes": [{"id": 80, "name": "v", "server": None}],
         "zones": [
             {"id": 90, "name": "docfast.dev", "mode": "primary", "rrsets": [to_balancer]},
-            {"id": 91, "name": "other.dev", "mode": "primary", "rrsets": [elsewhere]},
+            {"id": 91, "name": "other.dev", "mode": "primary", "rrsets": [unrelated_record]},
         ],
     }
 
 
 def test_only_resources_of_the_cluster_are_selected() -> None:
     """Servers are matched by address, and other resources through the servers."""
-    found = select_cluster_resources(project(), [], {"10.0.0.1", "10.0.0.2"})
-    names = {collection: [resource.get("name") for resource in resources] for collection, resources in found.items()}
+    selected = select_cluster_resources(project(), [], {"10.0.0.1", "10.0.0.2"})
+    names = {collection: [resource.get("name") for resource in resources] for collection, resources in selected.items()}
     assert names == {
         "servers": ["k3s-mgr", "k3s-w1"],
         "networks": ["k3s"],
@@ -90,8 +90,8 @@ def test_only_resources_of_the_cluster_are_selected() -> None:
 
 
 def test_servers_are_matched_by_name_if_no_address_is_known() -> None:
-    found = select_cluster_resources(project(), ["shop"], [])
-    assert [machine["name"] for machine in found["servers"]] == ["shop"]
+    selected = select_cluster_resources(project(), ["shop"], [])
+    assert [machine["name"] for machine in selected["servers"]] == ["shop"]
 
 
 def test_volatile_fields_and_ordering_are_ignored() -> None:
@@ -106,7 +106,7 @@ def test_volatile_fields_and_ordering_are_ignored() -> None:
 
 
 @pytest.mark.parametrize(
-    ("selector", "means"),
+    ("selector", "expected"),
     [
         ("a==1", True),
         ("a=1", True),
@@ -122,8 +122,8 @@ def test_volatile_fields_and_ordering_are_ignored() -> None:
         ("", True),
     ],
 )
-def test_label_selectors_follow_the_hetzner_documentation(selector: str, *, means: bool) -> None:
-    assert selector_matches(selector, {"a": "1", "b": "x"}) is means
+def test_label_selectors_follow_the_hetzner_documentation(selector: str, *, expected: bool) -> None:
+    assert selector_matches(selector, {"a": "1", "b": "x"}) is expected
 
 
 def test_all_pages_of_a_project_are_read() -> None:

@@ -67,8 +67,8 @@ class Node:
     @property
     def archived_files(self) -> dict[str, NodeFile]:
         """The node's files as stored in the backup."""
-        own = {CONFIG: self.config} if self.agent else {CONFIG: self.config, _TOKEN_FILE: f"{TOKEN}\n"}
-        return {path: NodeFile(text.encode()) for path, text in {**own, **self.files}.items()}
+        defaults = {CONFIG: self.config} if self.agent else {CONFIG: self.config, _TOKEN_FILE: f"{TOKEN}\n"}
+        return {path: NodeFile(text.encode()) for path, text in {**defaults, **self.files}.items()}
 
 
 def topology(nodes: Sequence[Node], **hetzner: Any) -> dict[str, Any]:
@@ -95,7 +95,7 @@ def _node(node: Node) -> dict[str, Any]:
 def _host(public: str, private: str) -> dict[str, Any]:
     interfaces = [("eth0", public), ("enp7s0", private)]
     return {
-        "interfaces": [{"name": name, "addresses": [f"{own}/32"]} for name, own in interfaces if own],
+        "interfaces": [{"name": name, "addresses": [f"{address}/32"]} for name, address in interfaces if address],
         "routes": [{"dst": "default", "gateway": "172.31.1.1", "dev": "eth0"}],
     }
 
@@ -122,7 +122,7 @@ class Restored:
     """
 
     plan: RestorePlan
-    wanted: DesiredResources
+    desired: DesiredResources
     rewritten: Mapping[str, NodeSetup]
     roles: Mapping[str, str]
 
@@ -148,7 +148,7 @@ class Restored:
 
     def server(self, node: str) -> DesiredServer:
         """Return the server that is requested from the provider to replace a node."""
-        return next(server for server in self.wanted.servers if server.node_name == node)
+        return next(server for server in self.desired.servers if server.node_name == node)
 
 
 def simulate_restore(
@@ -187,7 +187,7 @@ def _plan_restore(
 ) -> tuple[RestorePlan, Any]:
     config = Config.model_validate(
         {
-            "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}},
+            "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}},
             "clusters": {"new-cluster": {"provider": "hetzner"}},
         }
     )

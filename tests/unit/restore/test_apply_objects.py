@@ -67,7 +67,7 @@ def test_objects_are_applied_once_and_a_second_run_only_lists(api: MemoryApi) ->
 
 
 @pytest.mark.parametrize(
-    ("status", "said", "times"),
+    ("status", "message", "times"),
     [
         (500, "failed calling webhook a.b: connection refused", 3),
         (404, "namespaces one not found", 3),
@@ -77,8 +77,8 @@ def test_objects_are_applied_once_and_a_second_run_only_lists(api: MemoryApi) ->
         (503, "not ready", 8),
     ],
 )
-def test_transient_errors_are_retried(api: MemoryApi, status: int, said: str, times: int) -> None:
-    fault = api.fail("configmaps/late[?]", times=times, status=status, body=f'{{"message": "{said}"}}'.encode())
+def test_transient_errors_are_retried(api: MemoryApi, status: int, message: str, times: int) -> None:
+    fault = api.fail("configmaps/late[?]", times=times, status=status, body=f'{{"message": "{message}"}}'.encode())
     assert run_apply(api, config_map("early"), config_map("late")).applied == 2
     assert fault.seen == times
 
@@ -216,7 +216,7 @@ def refused(field: str, message: str, status: int = 422) -> KubeRefused:
 
 
 @pytest.mark.parametrize(
-    ("message", "told"),
+    ("message", "expected"),
     [
         ('Invalid value: "secret: text": field is immutable', "spec: field is immutable"),
         ("Forbidden: spec is immutable\n- secret\n+ secret", "spec: Forbidden: spec is immutable"),
@@ -224,8 +224,8 @@ def refused(field: str, message: str, status: int = 422) -> KubeRefused:
         ("Too long: may not be more than 3 bytes", "spec: Too long: may not be more than 3 bytes"),
     ],
 )
-def test_rejected_values_are_removed_from_error_messages(message: str, told: str) -> None:
-    assert api_errors.describe_error(refused("spec", message)) == told
+def test_rejected_values_are_removed_from_error_messages(message: str, expected: str) -> None:
+    assert api_errors.describe_error(refused("spec", message)) == expected
 
 
 def test_immutable_field_error_is_narrowed_to_the_differing_fields() -> None:
@@ -233,6 +233,6 @@ def test_immutable_field_error_is_narrowed_to_the_differing_fields() -> None:
     desired = {"spec": {"a": 1, "b": {"c": "y"}}, "metadata": {"name": "a", "labels": {"x": "y"}}}
     error = refused("spec", "Forbidden: updates to a set for fields other than 'x' are forbidden")
     assert api_errors.changed_immutable_fields(error, DEPLOYMENTS, live, desired) == ("spec.b.c",)
-    elsewhere = refused("spec.attachedRequired", "Invalid value: true: field is immutable")
-    assert api_errors.changed_immutable_fields(elsewhere, DEPLOYMENTS, live, desired) == ("spec.attachedRequired",)
+    unlisted_field_error = refused("spec.attachedRequired", "Invalid value: true: field is immutable")
+    assert api_errors.changed_immutable_fields(unlisted_field_error, DEPLOYMENTS, live, desired) == ("spec.attachedRequired",)
     assert not api_errors.is_immutable_error(refused("spec", "Invalid value: 1: provided port is already allocated"))

@@ -20,14 +20,14 @@ from tests.unit.drill.test_lease import LEASES, QUICK, lease_spec, put_foreign_l
 def test_restore_stops_after_losing_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     call = cast("Any", SimpleNamespace(restore="restore-1", note=lambda _: None))
     monkeypatch.setattr(lease, "acquire_lease", partial(lease.acquire_lease, timing=QUICK))
-    with memory_api() as memory, ExitStack() as stack:
-        memory.resources = [LEASES]
-        monkeypatch.setattr(cluster_api, "open_api_access", lambda *_: (memory.access, None))
+    with memory_api() as api_server, ExitStack() as stack:
+        api_server.resources = [LEASES]
+        monkeypatch.setattr(cluster_api, "open_api_access", lambda *_: (api_server.access, None))
         cluster = AdminApi(lambda _: cast("Any", None), stack, needs_lease=True)
         api = cluster.api(call)
         assert cluster.api(call) is api
-        memory.objects[LEASES.path].clear()
-        put_foreign_lease(memory)
+        api_server.objects[LEASES.path].clear()
+        put_foreign_lease(api_server)
 
         def stopped() -> bool:
             try:

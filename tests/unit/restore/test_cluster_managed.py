@@ -53,7 +53,7 @@ RELEASE = {"type": "helm.sh/release.v1", "metadata": {"namespace": "kube-system"
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "desired",
     [
         marked(ADDON, "kube-system", "coredns"),
         marked(CHART, "kube-system", "traefik"),
@@ -61,13 +61,13 @@ RELEASE = {"type": "helm.sh/release.v1", "metadata": {"namespace": "kube-system"
         RELEASE,
     ],
 )
-def test_packaged_objects_are_skipped_even_before_they_exist(wish: Object) -> None:
-    assert cluster_managed.managed_reason(CONFIG_MAPS, wish, None, OWN)
-    assert not cluster_managed.managed_reason(CONFIG_MAPS, wish, None, cluster_managed.K3sComponents())
+def test_packaged_objects_are_skipped_even_before_they_exist(desired: Object) -> None:
+    assert cluster_managed.managed_reason(CONFIG_MAPS, desired, None, OWN)
+    assert not cluster_managed.managed_reason(CONFIG_MAPS, desired, None, cluster_managed.K3sComponents())
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "desired",
     [
         {"metadata": {"name": "a"}},
         marked(ADDON, "kube-system", "mine"),
@@ -78,8 +78,8 @@ def test_packaged_objects_are_skipped_even_before_they_exist(wish: Object) -> No
         {"metadata": {"annotations": 3, "labels": None}},
     ],
 )
-def test_user_installed_objects_are_applied(wish: Object) -> None:
-    assert cluster_managed.managed_reason(CONFIG_MAPS, wish, None, OWN) == ""
+def test_user_installed_objects_are_applied(desired: Object) -> None:
+    assert cluster_managed.managed_reason(CONFIG_MAPS, desired, None, OWN) == ""
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def prerequisites(steps: tuple[Step, ...]) -> dict[str, set[str]]:
     """Return the transitive dependencies of each step."""
     found: dict[str, set[str]] = {}
     for step in sort_steps(steps):
-        found[step.id] = set(step.needs).union(*(found[need] for need in step.needs))
+        found[step.id] = set(step.needs).union(*(found[dependency] for dependency in step.needs))
     return found
 
 
@@ -121,9 +121,9 @@ def step_ids(steps: tuple[Step, ...], action: str) -> list[str]:
 
 
 @given(restore_specs())
-def test_plan_is_deterministic_and_topologically_sorted(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
-    assert steps == cluster_plan.build_cluster_steps(wanted)
+def test_plan_is_deterministic_and_topologically_sorted(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
+    assert steps == cluster_plan.build_cluster_steps(spec)
     RestorePlan("new-cluster", steps, ())
     read: set[str] = set()
     for step in steps:
@@ -133,33 +133,33 @@ def test_plan_is_deterministic_and_topologically_sorted(wanted: RebuildSpec) -> 
 
 
 @given(restore_specs())
-def test_workloads_resume_only_after_verification_and_fencing(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
-    done = prerequisites(steps)
+def test_workloads_resume_only_after_verification_and_fencing(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
+    required = prerequisites(steps)
     for released in step_ids(steps, cluster_plan.RESUME_WORKLOADS):
         data = {
             step.id for step in steps if step.action.removeprefix("pod-") in {"verify", "rename-database", "settings"}
         }
-        assert data <= done[released]
-        assert set(step_ids(steps, cluster_plan.FENCE)) <= done[released]
-        assert set(step_ids(steps, cluster_plan.POSTGRES)) <= done[released]
-        assert set(step_ids(steps, cluster_plan.VERIFY_VOLUME)) <= done[released]
-        assert len(step_ids(steps, cluster_plan.VERIFY_VOLUME)) == len(wanted.volumes)
-    assert len(step_ids(steps, cluster_plan.RESUME_WORKLOADS)) == (wanted.mode != PARTIAL)
+        assert data <= required[released]
+        assert set(step_ids(steps, cluster_plan.FENCE)) <= required[released]
+        assert set(step_ids(steps, cluster_plan.POSTGRES)) <= required[released]
+        assert set(step_ids(steps, cluster_plan.VERIFY_VOLUME)) <= required[released]
+        assert len(step_ids(steps, cluster_plan.VERIFY_VOLUME)) == len(spec.volumes)
+    assert len(step_ids(steps, cluster_plan.RESUME_WORKLOADS)) == (spec.mode != PARTIAL)
 
 
 @given(restore_specs())
-def test_dns_is_changed_last(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
+def test_dns_is_changed_last(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
     for last in step_ids(steps, cluster_plan.DNS):
         assert prerequisites(steps)[last] == {step.id for step in steps} - {last}
 
 
 @given(restore_specs())
-def test_k3s_starts_only_on_a_fully_prepared_machine(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
-    done = prerequisites(steps)
-    for _, machine in wanted.machines:
+def test_k3s_starts_only_on_a_fully_prepared_machine(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
+    required = prerequisites(steps)
+    for _, machine in spec.machines:
         starts = [
             step.id
             for step in steps
@@ -167,50 +167,50 @@ def test_k3s_starts_only_on_a_fully_prepared_machine(wanted: RebuildSpec) -> Non
         ]
         assert starts
         for step in starts:
-            assert {f"{action} {machine.name}" for action in ("server", "mark", "k3s", "files")} <= done[step]
+            assert {f"{action} {machine.name}" for action in ("server", "mark", "k3s", "files")} <= required[step]
         # The k3s installer overwrites the unit and environment files, which hold the old node's settings.
-        assert f"k3s {machine.name}" in done[f"files {machine.name}"]
-    if wanted.provider == "ssh":
+        assert f"k3s {machine.name}" in required[f"files {machine.name}"]
+    if spec.provider == "ssh":
         assert not step_ids(steps, cluster_plan.NETWORK)
 
 
 @given(restore_specs())
-def test_etcd_members_join_one_at_a_time(wanted: RebuildSpec) -> None:
+def test_etcd_members_join_one_at_a_time(spec: RebuildSpec) -> None:
     """Agents wait for all servers, but not for each other."""
-    steps = cluster_plan.build_cluster_steps(wanted)
-    done = prerequisites(steps)
+    steps = cluster_plan.build_cluster_steps(spec)
+    required = prerequisites(steps)
     joins = step_ids(steps, cluster_plan.JOIN)
-    servers = [f"join {machine.name}" for machine in wanted.servers[1:]]
-    agents = [f"join {machine.name}" for machine in wanted.agents]
+    servers = [f"join {machine.name}" for machine in spec.servers[1:]]
+    agents = [f"join {machine.name}" for machine in spec.agents]
     assert joins == servers + agents
-    with_etcd = wanted.datastore is None or wanted.datastore.kind is DatastoreType.EMBEDDED_ETCD
+    with_etcd = spec.datastore is None or spec.datastore.kind is DatastoreType.EMBEDDED_ETCD
     for earlier, later in pairwise(servers):
-        assert (earlier in done[later]) is with_etcd
+        assert (earlier in required[later]) is with_etcd
     for agent in agents:
-        assert set(servers) <= done[agent]
-        assert not set(agents) & done[agent]
+        assert set(servers) <= required[agent]
+        assert not set(agents) & required[agent]
 
 
 @given(restore_specs())
-def test_only_cnpg_databases_wait_for_their_primary(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
-    done = prerequisites(steps)
+def test_only_cnpg_databases_wait_for_their_primary(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
+    required = prerequisites(steps)
     for step in steps:
         if step.action.startswith(cluster_plan.POD_PREFIX):
-            primary = f"postgres {vars(step.details)['cluster']}" if wanted.mode != PARTIAL else "check-api"
-            assert primary in done[step.id]
+            primary = f"postgres {vars(step.details)['cluster']}" if spec.mode != PARTIAL else "check-api"
+            assert primary in required[step.id]
         elif step.action == "create":
-            assert not {step_id for step_id in done[step.id] if step_id.startswith(("server", "start", "postgres"))}
+            assert not {step_id for step_id in required[step.id] if step_id.startswith(("server", "start", "postgres"))}
 
 
 @given(restore_specs())
-def test_replace_fences_the_old_cluster_before_creating_servers(wanted: RebuildSpec) -> None:
-    steps = cluster_plan.build_cluster_steps(wanted)
-    done = prerequisites(steps)
+def test_replace_fences_the_old_cluster_before_creating_servers(spec: RebuildSpec) -> None:
+    steps = cluster_plan.build_cluster_steps(spec)
+    required = prerequisites(steps)
     fences = step_ids(steps, cluster_plan.FENCE)
     creations = step_ids(steps, cluster_plan.PROVISION)
-    assert all((set(fences) <= done[step]) is bool(wanted.request.replace) for step in creations) or not creations
-    assert all(("--old-is-dead" in step.title) is wanted.request.old_is_dead for step in steps if step.id in fences)
+    assert all((set(fences) <= required[step]) is bool(spec.request.replace) for step in creations) or not creations
+    assert all(("--old-is-dead" in step.title) is spec.request.old_is_dead for step in steps if step.id in fences)
 
 
 @given(restore_specs())
@@ -269,20 +269,20 @@ def test_manifests_mode_applies_objects_before_creating_databases() -> None:
     steps = cluster_plan.build_cluster_steps(reference(MANIFESTS))
     ids = [step.id for step in steps]
     assert not {"datastore k3s-mgr", "first-start k3s-mgr", "remove-stale-objects"} & set(ids)
-    done = prerequisites(steps)
-    assert "labels" in done["objects apply"]
-    assert "objects apply" in done["postgres postgres/main-db"]
+    required = prerequisites(steps)
+    assert "labels" in required["objects apply"]
+    assert "objects apply" in required["postgres postgres/main-db"]
     assert next(step for step in steps if step.id == "files k3s-mgr").title.startswith("copy rewritten")
 
 
 @pytest.mark.parametrize("mode", [ETCD, MANIFESTS])
 def test_owners_are_restored_between_load_and_release(mode: str) -> None:
     """Operator 1.25 writes into every database once it owns the pooler's Secret; released poolers need that done."""
-    done = prerequisites(cluster_plan.build_cluster_steps(reference(mode)))
-    assert {"rename-database postgres/main-db/docfast", "rename-database postgres/main-db/docfast_staging"} <= done[
+    required = prerequisites(cluster_plan.build_cluster_steps(reference(mode)))
+    assert {"rename-database postgres/main-db/docfast", "rename-database postgres/main-db/docfast_staging"} <= required[
         "owners"
     ]
-    assert "owners" in done["resume-workloads"]
+    assert "owners" in required["resume-workloads"]
 
 
 def test_partial_restore_touches_no_machines() -> None:

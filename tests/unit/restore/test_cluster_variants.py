@@ -39,16 +39,16 @@ ONE_SERVER = [
 FRESH = ["network", "server mgr", "server w1", "files mgr", "files w1", "start mgr", "join w1", "labels"]
 
 
-def private(name: str, number: int, config: str = "", **more: Any) -> Node:
+def private(name: str, number: int, config: str = "", **extra: Any) -> Node:
     """Return a node in the network ``k3s-net`` that also has a public address."""
     inside, outside = f"10.0.0.{number}", f"192.0.2.{number}"
-    return Node(name, inside, public=outside, private=inside, config=config, **more)
+    return Node(name, inside, public=outside, private=inside, config=config, **extra)
 
 
-def public(name: str, number: int, config: str = "", **more: Any) -> Node:
+def public(name: str, number: int, config: str = "", **extra: Any) -> Node:
     """Return a node with only a public address and a different server name at Hetzner."""
     address = f"192.0.2.{number}"
-    return Node(name, **{"internal": address, **more}, public=address, server=(f"host-{number}", {}), config=config)
+    return Node(name, **{"internal": address, **extra}, public=address, server=(f"host-{number}", {}), config=config)
 
 
 def test_flannel_uses_the_recreated_private_network() -> None:
@@ -57,8 +57,8 @@ def test_flannel_uses_the_recreated_private_network() -> None:
     agent = private("w1", 3, config.format("10.0.0.3") + "server: https://10.0.0.2:6443\n", agent=True)
     result = simulate_restore([server, agent], topology([server, agent], networks=[NETWORK]))
     assert result.steps == ONE_SERVER
-    assert result.wanted.network is not None
-    assert (result.wanted.network.name, result.wanted.network.ip_range) == ("k3s-net", "10.0.0.0/16")
+    assert result.desired.network is not None
+    assert (result.desired.network.name, result.desired.network.ip_range) == ("k3s-net", "10.0.0.0/16")
     assert [result.server(node).server_type for node in ("mgr", "w1")] == ["cax11", "cax21"]
     for name, address in (("mgr", "10.0.0.11"), ("w1", "10.0.0.12")):
         settings = result.k3s_config(name)
@@ -82,12 +82,12 @@ def test_wireguard_uses_the_new_public_addresses() -> None:
     firewall = {"name": "k3s-fw", "rules": rules, "applied_to": [{"type": "server", "server": {"id": 1}}]}
     result = simulate_restore([server, agent], topology([server, agent], firewalls=[firewall]))
     assert result.steps == ONE_SERVER
-    assert result.wanted.network is None
-    notes = list(provision.firewall_warnings(result.wanted.firewalls, "mgr", ["192.0.2.2"], ["198.51.100.11"]))
+    assert result.desired.network is None
+    notes = list(provision.firewall_warnings(result.desired.firewalls, "mgr", ["192.0.2.2"], ["198.51.100.11"]))
     assert notes == [
         "the firewall k3s-fw lists 192.0.2.2/32 of the old mgr: also allow 198.51.100.11",
     ]
-    assert not list(provision.firewall_warnings(result.wanted.firewalls, "mgr", ["192.0.2.2"], ["192.0.2.2"]))
+    assert not list(provision.firewall_warnings(result.desired.firewalls, "mgr", ["192.0.2.2"], ["192.0.2.2"]))
     mgr, w1 = result.k3s_config("mgr"), result.k3s_config("w1")
     assert mgr.text("flannel-backend") == "wireguard-native"
     assert mgr.is_enabled("flannel-external-ip")
@@ -161,7 +161,7 @@ def test_servers_share_an_external_datastore_without_a_private_network() -> None
         *("network", *(f"server {node}" for node in names), *(f"files {node}" for node in names)),
         *("datastore mgr", "first-start mgr", "remove-stale-objects", "start mgr", "join mgr2", "join w1", "labels"),
     ]
-    assert result.wanted.network is None
+    assert result.desired.network is None
     for name in ("mgr", "mgr2"):
         settings = result.k3s_config(name)
         assert settings.text("datastore-endpoint") == endpoint
@@ -205,7 +205,7 @@ def test_server_and_node_labels_keep_matching_their_selectors() -> None:
     nodes = [server, first, second]
     result = simulate_restore(nodes, topology(nodes, networks=[NETWORK], load_balancers=[balancer]))
     assert result.steps[-3:] == ["join w2", "labels", "balancer"]
-    desired = result.wanted.balancer
+    desired = result.desired.balancer
     assert desired is not None
     assert (desired.name, desired.selector, desired.private, desired.targets) == (
         "k3s-lb",

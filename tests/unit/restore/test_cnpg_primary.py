@@ -42,7 +42,7 @@ class FakeKube:
     def get(self, path: str) -> dict[str, Any]:
         self.requests += 1
         if not self.reachable:
-            raise KubeUnreachable("nobody answers")
+            raise KubeUnreachable("no response")
         pods = [pod("main-db-1"), pod("main-db-2")]
         return {"items": pods} if "/pods" in path else cluster(self.primary, self.primary)
 
@@ -99,7 +99,7 @@ def test_command_on_a_replaced_primary_is_aborted(api: FakeKube) -> None:
         assert running.was_cut.wait(60)
 
 
-@pytest.mark.usefixtures("own_programs")
+@pytest.mark.usefixtures("isolated_child_processes")
 def test_command_is_aborted_when_drkit_stops(api: FakeKube) -> None:
     with current_primary(api).kube.execute("postgres", "main-db-1", "postgres", ["psql"]) as running:
         assert isinstance(running, FakeExecution)

@@ -152,8 +152,8 @@ def test_wal_archive_gets_a_new_server_name() -> None:
     assert first["spec"]["backup"]["retentionPolicy"] == "7d"
     assert first["spec"]["plugins"][0]["parameters"] == {"barmanObjectName": "o", "serverName": f"main-db-drkit-{ID}"}
     assert first["spec"]["plugins"][1] == {"name": "other"}
-    again = build_replacement(first, [], {}, "later").cluster
-    assert again["spec"]["backup"]["barmanObjectStore"]["serverName"] == "old-drkit-later"
+    second = build_replacement(first, [], {}, "later").cluster
+    assert second["spec"]["backup"]["barmanObjectStore"]["serverName"] == "old-drkit-later"
 
 
 def test_hibernation_and_fencing_are_removed() -> None:
@@ -201,8 +201,8 @@ def test_recreating_any_cluster_is_idempotent_and_keeps_other_settings(spec: Obj
     for key in ("storage", "instances", "affinity", "postgresql"):
         assert recreated.cluster["spec"].get(key) == before["spec"].get(key)
     assert not {"externalClusters", "replica"} & recreated.cluster["spec"].keys()
-    again = build_replacement(recreated.cluster, [], {}, ID)
-    assert again.cluster == recreated.cluster
+    second = build_replacement(recreated.cluster, [], {}, ID)
+    assert second.cluster == recreated.cluster
     assert recorded_replacement(build_record(CLUSTER, recreated, ID), ID) == recreated
     assert recorded_replacement(build_record(CLUSTER, recreated, ID), "another") is None
     json.dumps(recreated.cluster)

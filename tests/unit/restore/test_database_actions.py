@@ -86,7 +86,7 @@ def test_non_empty_database_is_refused_again_on_resume(monkeypatch: pytest.Monke
         cast("Any", context), cast("Any", SimpleNamespace(api=lambda _: None))
     )
     attempt = cast("Any", SimpleNamespace(journal=SimpleNamespace(restore="20260301t120000z-abc123")))
-    for begun_before in (False, True):
-        call = StepCall(step, attempt, is_retry=begun_before, results={}, task=cast("Any", None))
+    for resumed in (False, True):
+        call = StepCall(step, attempt, is_retry=resumed, results={}, task=cast("Any", None))
         with pytest.raises(TargetNotEmpty, match=r"not empty: table public\.orders"):
             databases.actions()[step.action].run(call)

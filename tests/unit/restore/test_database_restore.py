@@ -159,7 +159,7 @@ def test_database_is_matched_by_full_name_then_by_last_component() -> None:
 
 def test_plan_lists_its_sources_with_their_age() -> None:
     restore_plan = _plan(["a"], "database/a")
-    assert [(entry.source, entry.age) for entry in restore_plan.draws_on] == [("globals/a", 3600), ("database/a", 3600)]
+    assert [(entry.source, entry.age) for entry in restore_plan.sources] == [("globals/a", 3600), ("database/a", 3600)]
     assert not restore_plan.steps[0].details_as(RolesDetails).all
     assert _plan(["a"], "database/a", "globals/a").steps[0].details_as(RolesDetails).all
 

@@ -17,7 +17,7 @@ from drkit.restore.nodes.restore_datastore import external_etcd_commands
 
 
 @pytest.mark.parametrize(
-    ("there", "wanted", "will_do"),
+    ("installed", "required", "compatible"),
     [
         ("v1.34.4+k3s1", "v1.34.4+k3s1", True),
         ("v1.34.5+k3s1", "v1.34.4+k3s1", True),
@@ -30,8 +30,8 @@ from drkit.restore.nodes.restore_datastore import external_etcd_commands
         ("built-here", "v1.34.4", False),
     ],
 )
-def test_version_must_be_the_same_or_up_to_one_minor_newer(there: str, wanted: str, will_do: bool) -> None:
-    assert install_k3s.is_compatible(there, wanted) is will_do
+def test_version_must_be_the_same_or_up_to_one_minor_newer(installed: str, required: str, compatible: bool) -> None:
+    assert install_k3s.is_compatible(installed, required) is compatible
 
 
 @pytest.mark.parametrize(

@@ -21,15 +21,15 @@ def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pyte
     monkeypatch.setattr("drkit.restore.nodes.node_steps.start_api_only", lambda node, _: started.append(node))
 
     def unreachable(_: StepCall) -> NoReturn:
-        raise KubeUnreachable("nobody answers")
+        raise KubeUnreachable("no response")
 
     machines = SimpleNamespace(first="k3s-1", node=lambda name, _: name)
     setups = SimpleNamespace(for_node=lambda *_: SimpleNamespace(settings=None))
     new = SimpleNamespace(api=unreachable)
     startup = NodeSteps(cast("Any", None), cast("Any", machines), cast("Any", setups), cast("Any", new))
     step = Step("remove-stale-objects", REMOVE_STALE_OBJECTS, "", (), PendingDataDetails())
-    for begun_before in (False, True):
-        call = StepCall(step, cast("Any", None), is_retry=begun_before, results={}, task=cast("Any", None))
+    for resumed in (False, True):
+        call = StepCall(step, cast("Any", None), is_retry=resumed, results={}, task=cast("Any", None))
         with pytest.raises(KubeUnreachable):
             startup.actions()[REMOVE_STALE_OBJECTS].run(call)
     assert started == ["k3s-1"]

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cli.restore_options import parse_namespace_renames
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.restore.objects.object_selection import parse_selector, select_objects
-from drkit.restore.objects.rename_namespace import find_mentions, parse_namespace_map, rename_in_object
+from drkit.restore.objects.rename_namespace import find_mentions, rename_in_object
 from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource
-from tests.lab import sample_objects as lab_sample_objects
+from tests.lab import sample_objects
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource
@@ -27,7 +28,7 @@ OTHERS = resource("clusters", "Cluster", "example.com")
 NAMES = {"docfast": "docfast-test"}
 
 
-def sample_objects() -> list[tuple[Resource, Object]]:
+def exported_objects() -> list[tuple[Resource, Object]]:
 
     def named(name: str, namespace: str = "") -> Object:
         return {"metadata": {"name": name, **({"namespace": namespace} if namespace else {})}}
@@ -63,7 +64,7 @@ def sample_objects() -> list[tuple[Resource, Object]]:
 def test_selector_matches_an_object_kind_or_namespace(text: str, expected: list[str]) -> None:
     selector = parse_selector(text)
     assert str(selector) == text
-    assert [_describe(*pair) for pair in select_objects(sample_objects(), [selector])] == expected
+    assert [_describe(*pair) for pair in select_objects(exported_objects(), [selector])] == expected
 
 
 def _describe(kind: Resource, obj: Object) -> str:
@@ -73,8 +74,8 @@ def _describe(kind: Resource, obj: Object) -> str:
 
 def test_overlapping_selectors_yield_each_object_once() -> None:
     chosen = [parse_selector(text) for text in ("manifests/docfast", "manifests/docfast/Deployment/web")]
-    assert len(list(select_objects(sample_objects(), chosen))) == 6
-    assert list(select_objects(sample_objects(), [parse_selector("manifests")])) == sample_objects()
+    assert len(list(select_objects(exported_objects(), chosen))) == 6
+    assert list(select_objects(exported_objects(), [parse_selector("manifests")])) == exported_objects()
 
 
 @pytest.mark.parametrize("text", ["manifests/", "manifests//Deployment", "manifests/a/b/c/d", "databases/a", ""])
@@ -85,18 +86,18 @@ def test_malformed_selector_is_rejected(text: str) -> None:
 
 def test_unmatched_selector_suggests_similar_names() -> None:
     with pytest.raises(NoSuchPoint) as caught:
-        list(select_objects(sample_objects(), [parse_selector("manifests/docfast/Deployment/webb")]))
+        list(select_objects(exported_objects(), [parse_selector("manifests/docfast/Deployment/webb")]))
     assert "manifests/docfast/Deployment/web?" in caught.value.hint
     with pytest.raises(NoSuchPoint) as caught:
-        list(select_objects(sample_objects(), [parse_selector("manifests/other/Deployment/worker")]))
+        list(select_objects(exported_objects(), [parse_selector("manifests/other/Deployment/worker")]))
     assert "manifests/docfast/Deployment/worker" in caught.value.hint
     with pytest.raises(NoSuchPoint):
-        list(select_objects(sample_objects(), [parse_selector("manifests/nowhere")]))
+        list(select_objects(exported_objects(), [parse_selector("manifests/nowhere")]))
 
 
 def test_ambiguous_kind_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"clusters.example.com, clusters.postgresql.cnpg.io"):
-        list(select_objects(sample_objects(), [parse_selector("manifests/docfast/Cluster/main")]))
+        list(select_objects(exported_objects(), [parse_selector("manifests/docfast/Cluster/main")]))
 
 
 _REFERENCES: list[tuple[str, dict[str, Any]]] = [
@@ -218,16 +219,16 @@ def test_mentions_in_free_text_are_reported_and_unchanged() -> None:
 
 @pytest.mark.parametrize(
     "pairs",
-    [["docfast"], ["=a"], ["a="], ["A=b"], ["a=b/c"], ["kube-system=a"], ["a=default"], ["a=b", "a=c"], ["a=c", "b=c"]],
+    [["docfast"], ["=a"], ["a="], ["A=b"], ["a=b/c"], ["a=a"], ["a=b", "a=c"], ["a=c", "b=c"]],
 )
 def test_invalid_namespace_mapping_is_rejected(pairs: list[str]) -> None:
     with pytest.raises(UsageError, match="--namespace"):
-        parse_namespace_map(pairs)
-    assert parse_namespace_map(["a=b", "c=d"]) == {"a": "b", "c": "d"}
+        parse_namespace_renames(pairs)
+    assert parse_namespace_renames(["a=b", "c=d"]) == (("a", "b"), ("c", "d"))
 
 
 def test_renaming_is_complete_and_reversible_for_every_kind() -> None:
-    objects = lab_sample_objects.objects("docs", "docfast")
+    objects = sample_objects.objects("docs", "docfast")
     moved = [rename_in_object(obj, NAMES) for obj in objects]
     assert '"docfast"' not in json.dumps(moved)
     assert [rename_in_object(obj, {"docfast-test": "docfast"}) for obj in moved] == objects

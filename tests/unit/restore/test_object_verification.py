@@ -65,7 +65,7 @@ def test_server_added_fields_and_api_version_are_ignored() -> None:
 def test_missing_changed_skipped_and_extra_objects_are_reported() -> None:
     live = [listed(config_map(name)) for name in ("b", "more", "kube-root-ca.crt")]
     result = compare_config_maps([config_map("a"), config_map("b", a="1"), None], live)
-    assert (result.sealed, result.left_out, result.found) == (3, 1, 1)
+    assert (result.expected, result.excluded, result.found) == (3, 1, 1)
     assert result.missing == ("one/a",)
     assert [(change.name, change.fields[0].path, change.fields[0].change) for change in result.different] == [
         ("b", "data.a", "removed")
@@ -73,7 +73,6 @@ def test_missing_changed_skipped_and_extra_objects_are_reported() -> None:
     assert result.extra == ("one/more",)
     overall = ObjectVerification((result,))
     assert (overall.complete, overall.equal) == (False, False)
-    assert overall.as_json()["kinds"][0]["missing"] == ("one/a",)
 
 
 def test_partial_restore_reports_no_extra_objects() -> None:
@@ -88,7 +87,7 @@ def test_partial_restore_reports_no_extra_objects() -> None:
 def test_k3s_managed_object_is_not_a_difference() -> None:
     live = listed(config_map("coredns", a="new"), managedFields=[{"manager": "deploy@server-1"}])
     result = compare_config_maps([config_map("coredns", a="old")], [live])
-    assert (result.kept, result.different) == (("one/coredns",), ())
+    assert (result.managed, result.different) == (("one/coredns",), ())
     assert ObjectVerification((result,)).equal
 
 
@@ -179,7 +178,7 @@ def test_volume_that_is_left_out_is_named_with_its_handle(driver: str, owner: st
     with gather(bound_pair(driver, owner)) as objects:
         volume = objects.skipped[-1]
         assert volume.skipped_by == rule
-        assert not any("volumeName" in obj["spec"] for _, obj in objects.objects())
+        assert not any("volumeName" in obj["spec"] for obj in map(objects.load, objects.entries))
         comparison = ObjectComparison(objects, lambda obj: obj, K3sComponents(), with_extra=False)
         assert "the old one is 123" in comparison.compare(volume.kind, [volume], ()).omitted[0]
 
@@ -188,8 +187,8 @@ def test_copies_get_neither_the_volume_nor_the_status_of_the_original() -> None:
     bucket: Object = {"metadata": {"name": "a", "namespace": "one"}, "status": {"id": "123"}}
     raw = [*bound_pair("csi.hetzner.cloud"), (resource("buckets", "Bucket", "example.com"), bucket)]
     with gather(raw) as objects, gather(rename_in_objects(raw, {"one": "two"})) as renamed:
-        originals = [obj for _, obj in objects.objects()]
-        copies = [*map(RehearsalFilter(), originals), *(obj for _, obj in renamed.objects())]
+        originals = [objects.load(entry) for entry in objects.entries]
+        copies = [*map(RehearsalFilter(), originals), *map(renamed.load, renamed.entries)]
     for field in ("volumeName", "volumeHandle", "status"):
         assert field in str(originals)
         assert field not in str(copies)

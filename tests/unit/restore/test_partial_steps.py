@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from drkit.restore.engine.restore_report import RestoreReport
 
-pytestmark = pytest.mark.usefixtures("own_programs")
+pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
 
 def _attempt(first: Callable[[StepCall], dict[str, int] | None], second: Callable[[StepCall], None]) -> RestoreReport:
@@ -49,7 +49,7 @@ def test_unrestored_items_survive_a_resume_and_reach_every_report() -> None:
     assert {step.id: step.status for step in report.steps} == {"a": "partial", "b": "done"}
     document = json.loads(report_path(report).with_suffix(".json").read_text())
     item = {"step": "a", "what": "table orders", "reason": "disk quota", "retry": "load it again"}
-    assert (document["proofs_equal"], document["partial"]) == (False, [item])
+    assert (document["verified"], document["partial"]) == (False, [item])
     for suffix in (".txt", ".html"):
         text = report_path(report).with_suffix(suffix).read_text().lower()
         assert all(part in text for part in ("partially restored", *item.values()))

@@ -21,7 +21,7 @@ def previous_restore(
         for status in statuses
     ]
     return Journal(Path(f"{name}.jsonl")), RestoreHistory(
-        {"steps": steps, "draws_on": [], "request": {"expires": expires}}, tuple(records)
+        {"steps": steps, "sources": [], "request": {"expires": expires}}, tuple(records)
     )
 
 
@@ -30,10 +30,10 @@ def name(found: tuple[Journal, RestoreHistory] | None) -> str:
     return "" if found is None else found[0].restore
 
 
-COMPLETE = previous_restore("whole", DONE, FINISHED)
+COMPLETE = previous_restore("complete", DONE, FINISHED)
 UNFINISHED = previous_restore("half", STARTED)
-PARTLY_DELETED = previous_restore("half-gone", STARTED, DESTROYED)
-DELETED = previous_restore("gone", STARTED, DESTROYED, REMOVED)
+PARTLY_DELETED = previous_restore("partly-deleted", STARTED, DESTROYED)
+DELETED = previous_restore("deleted", STARTED, DESTROYED, REMOVED)
 DATABASE_ONLY = previous_restore("small", DONE, FINISHED, builds=False)
 UNFINISHED_DATABASE_ONLY = previous_restore("small-half", STARTED, builds=False)
 REHEARSAL = previous_restore("rehearsal", DONE, FINISHED, expires="2026-03-01T12:00:00Z")
@@ -41,17 +41,17 @@ DELETED_REHEARSAL = previous_restore("rehearsed", DONE, FINISHED, REMOVED, expir
 
 
 @pytest.mark.parametrize(
-    ("newest_first", "resumed", "removed", "in_the_way"),
+    ("newest_first", "resumed", "removed", "conflicting"),
     [
         ([], "", "", ""),
         ([UNFINISHED], "half", "half", "half"),
-        ([COMPLETE, UNFINISHED], "", "whole", ""),
+        ([COMPLETE, UNFINISHED], "", "complete", ""),
         ([DATABASE_ONLY, UNFINISHED], "half", "half", "half"),
         ([UNFINISHED_DATABASE_ONLY, UNFINISHED], "small-half", "half", "half"),
-        ([DATABASE_ONLY, COMPLETE], "", "whole", ""),
+        ([DATABASE_ONLY, COMPLETE], "", "complete", ""),
         ([DATABASE_ONLY, UNFINISHED_DATABASE_ONLY], "", "small", ""),
-        ([PARTLY_DELETED, COMPLETE], "", "half-gone", "half-gone"),
-        ([DELETED, COMPLETE], "", "gone", ""),
+        ([PARTLY_DELETED, COMPLETE], "", "partly-deleted", "partly-deleted"),
+        ([DELETED, COMPLETE], "", "deleted", ""),
         ([DELETED, UNFINISHED], "", "half", ""),
         ([REHEARSAL, UNFINISHED], "", "rehearsal", "half"),
         ([DELETED_REHEARSAL, COMPLETE], "", "rehearsed", ""),
@@ -59,9 +59,9 @@ DELETED_REHEARSAL = previous_restore("rehearsed", DONE, FINISHED, REMOVED, expir
     ],
 )
 def test_selection_of_resumable_removable_and_blocking_restores(
-    newest_first: list[tuple[Journal, RestoreHistory]], resumed: str, removed: str, in_the_way: str
+    newest_first: list[tuple[Journal, RestoreHistory]], resumed: str, removed: str, conflicting: str
 ) -> None:
     """A database restore hides no unfinished cluster, and a repeated ``--destroy`` spares a complete one."""
     assert name(attempt.find_resumable(newest_first)) == resumed
     assert name(attempt.find_destroyable(newest_first)) == removed
-    assert name(attempt.find_conflicting(newest_first)) == in_the_way
+    assert name(attempt.find_conflicting(newest_first)) == conflicting

@@ -18,8 +18,8 @@ from drkit.restore.objects.rehearsal_isolation import (
     find_backup_secrets,
     namespace_labels,
 )
-from drkit.restore.objects.suspend_workloads import object_identity, resume
-from drkit.schedule.cronjobs.pods import labels as own_labels
+from drkit.restore.objects.suspend_workloads import apply_merge_patch, object_identity, resume_patch
+from drkit.schedule.cronjobs.pods import labels as job_labels
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ADMIT = RehearsalFilter()
@@ -38,7 +38,7 @@ def test_cron_jobs_stay_suspended_after_workloads_resume() -> None:
     assert ADMIT(CRON_JOB) == obj("batch/v1", "CronJob", {**CRON_JOB["spec"], "suspend": True})
     suspended = SuspendTransform(frozenset({object_identity(CRON_JOB)}), ADMIT)(CRON_JOB)
     assert suspended is not None
-    assert resume(suspended)["spec"]["suspend"] is True
+    assert apply_merge_patch(suspended, resume_patch(suspended) or {})["spec"]["suspend"] is True
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_objects_that_act_for_the_live_cluster_are_excluded(stays_out: dict[str,
 
 
 @pytest.mark.parametrize(
-    ("spec", "comes"),
+    ("spec", "admitted"),
     [
         ({"csi": {"driver": "csi.hetzner.cloud", "volumeHandle": "4711"}, "claimRef": {"name": "data"}}, False),
         ({"nfs": {"server": "10.0.0.9", "path": "/srv"}}, False),
@@ -69,10 +69,10 @@ def test_objects_that_act_for_the_live_cluster_are_excluded(stays_out: dict[str,
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_volumes_of_the_live_cluster_are_excluded(spec: dict[str, Any], *, comes: bool) -> None:
+def test_volumes_of_the_live_cluster_are_excluded(spec: dict[str, Any], *, admitted: bool) -> None:
     """Unless it is node-local, a static volume refers to the same storage from any cluster."""
     volume = obj("v1", "PersistentVolume", {"capacity": {"storage": "10Gi"}, **spec})
-    assert (ADMIT(volume) == volume) is comes
+    assert (ADMIT(volume) == volume) is admitted
     assert RehearsalFilter(in_live_cluster=True)(volume) is None
 
 
@@ -95,7 +95,7 @@ def test_copy_in_the_live_cluster_gets_no_load_balancer() -> None:
 
 
 @pytest.mark.parametrize(
-    "comes",
+    "candidate",
     [
         obj("cert-manager.io/v1", "ClusterIssuer", {"selfSigned": {}}),
         obj("cert-manager.io/v1", "Certificate", {"issuerRef": {"name": "letsencrypt"}}),
@@ -107,10 +107,10 @@ def test_copy_in_the_live_cluster_gets_no_load_balancer() -> None:
     ],
     ids=lambda manifest: manifest["kind"],
 )
-def test_other_objects_are_admitted_unchanged(comes: dict[str, Any]) -> None:
-    before = copy.deepcopy(comes)
-    assert ADMIT(comes) == before
-    assert comes == before
+def test_other_objects_are_admitted_unchanged(candidate: dict[str, Any]) -> None:
+    before = copy.deepcopy(candidate)
+    assert ADMIT(candidate) == before
+    assert candidate == before
 
 
 def test_postgresql_wal_archiving_is_disabled() -> None:
@@ -132,8 +132,8 @@ def test_traefik_certificate_resolvers_are_removed() -> None:
         "certificatesResolvers: {le: {acme: {email: a@b}}}\ncertResolvers: {}\n"
         "additionalArguments: ['--certificatesresolvers.le.acme.email=a@b', '--log.level=INFO']\nreplicas: 2\n"
     )
-    given = {"set": {"certificatesResolvers.le.acme.email": "a@b", "replicas": 2}, "valuesContent": values}
-    admitted = ADMIT(obj("helm.cattle.io/v1", "HelmChart", given))
+    chart_spec = {"set": {"certificatesResolvers.le.acme.email": "a@b", "replicas": 2}, "valuesContent": values}
+    admitted = ADMIT(obj("helm.cattle.io/v1", "HelmChart", chart_spec))
     assert admitted is not None
     assert admitted["spec"]["set"] == {"replicas": 2}
     assert YAML(typ="safe").load(admitted["spec"]["valuesContent"]) == {
@@ -190,9 +190,9 @@ def test_secrets_of_drkit_jobs_are_excluded() -> None:
     env = [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "key", "key": "a"}}}]
     container = {"name": "drkit", "env": env, "envFrom": [{"secretRef": {"name": "all-of-it"}}]}
     spec = {"jobTemplate": {"spec": {"template": {"spec": {"volumes": volumes, "containers": [container]}}}}}
-    drkits = obj("batch/v1", "CronJob", spec, labels=own_labels("databases"))
+    drkit_job = obj("batch/v1", "CronJob", spec, labels=job_labels("databases"))
     others = obj("batch/v1", "CronJob", {"jobTemplate": {"spec": {"secretName": "theirs"}}})
-    found = find_backup_secrets([drkits, others])
+    found = find_backup_secrets([drkit_job, others])
     assert found == {("docfast", name) for name in ("mounted", "projected", "key", "all-of-it")}
     admit = RehearsalFilter(found)
     assert admit(obj("v1", "Secret", name="mounted")) is None
@@ -203,9 +203,9 @@ def test_secrets_of_drkit_jobs_are_excluded() -> None:
 def test_namespace_is_labeled_with_restore_id_and_expiry() -> None:
     marks = namespace_labels("restore-1", NOW)
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "copy", "labels": {"team": "a"}}}
-    labelled = NamespaceLabelTransform(marks, ADMIT)(namespace)
-    assert labelled is not None
-    assert labelled["metadata"]["labels"] == {"team": "a", REHEARSAL_LABEL: "restore-1", EXPIRES_LABEL: "1772366400"}
+    labeled = NamespaceLabelTransform(marks, ADMIT)(namespace)
+    assert labeled is not None
+    assert labeled["metadata"]["labels"] == {"team": "a", REHEARSAL_LABEL: "restore-1", EXPIRES_LABEL: "1772366400"}
     assert NamespaceLabelTransform(marks, ADMIT)(obj("v1", "ConfigMap")) == obj("v1", "ConfigMap")
 
 

@@ -34,7 +34,7 @@ NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")
 def database(name: str, *, tables: int = 1) -> SourceEntry:
     """Return the source entry of a CloudNativePG database."""
     fingerprint = {"tables": {f"public.t{number}": {"rows": 1} for number in range(tables)}}
-    return source(name, details={"instance": {"pod": "main-db-1", "role": "primary"}, "proof": fingerprint})
+    return source(name, details={"instance": {"pod": "main-db-1", "role": "primary"}, "fingerprint": fingerprint})
 
 
 def reference_sources(**datastore: Any) -> list[SourceEntry]:
@@ -49,7 +49,7 @@ def reference_sources(**datastore: Any) -> list[SourceEntry]:
         database(f"database/{MAIN}/docfast_staging"),
         database(f"database/{MAIN}/postgres", tables=0),
         source(f"globals/{MAIN}"),
-        source("database/billing", details={"proof": {}}),
+        source("database/billing", details={"fingerprint": {}}),
         source("globals/billing"),
     ]
 
@@ -88,11 +88,11 @@ def resolve_restore(
     only: tuple[str, ...] | None = None,
     target: dict[str, Any] | None = None,
     objects: tuple[str, ...] = (),
-    **more: Any,
+    **extra: Any,
 ) -> ResolvedRebuild:
     """Resolve a restore of the backup, selecting all sources unless ``only`` is given."""
     picked = frozenset(backup.sources if only is None else only)
-    request = RestoreRequest(mode=mode, only=(*(only or ()), *(f"manifests/{name}" for name in objects)), **more)
+    request = RestoreRequest(mode=mode, only=(*(only or ()), *(f"manifests/{name}" for name in objects)), **extra)
     return resolve_rebuild("new-cluster", config(**(REFERENCE if target is None else target)), backup, request, picked)
 
 
@@ -112,27 +112,27 @@ def test_reference_cluster_is_restored_unchanged() -> None:
     RestorePlan("new-cluster", cluster_plan.build_cluster_steps(spec), ())
 
 
-@pytest.mark.parametrize(("leads", "balancer"), [("load_balancers", True), ("floating_ips", True), ("volumes", False)])
-def test_load_balancers_and_floating_ips_are_taken_over_by_default(leads: str, balancer: bool) -> None:
-    backup = replace(make_backup(reference_sources()), topology={"hetzner": {leads: [{"name": "entry", "id": 1}]}})
+@pytest.mark.parametrize(("collection", "balancer"), [("load_balancers", True), ("floating_ips", True), ("volumes", False)])
+def test_load_balancers_and_floating_ips_are_taken_over_by_default(collection: str, balancer: bool) -> None:
+    backup = replace(make_backup(reference_sources()), topology={"hetzner": {collection: [{"name": "entry", "id": 1}]}})
     assert resolve_restore(backup, target={"servers": ["k3s-mgr"]}).spec.balancer is balancer
 
 
 def test_omitted_databases_and_volumes_cause_warnings() -> None:
-    found = resolve_restore(make_backup(reference_sources()))
-    assert "database/billing is skipped: target new-cluster has no database for it" in found.warnings
-    assert found.spec.empty_volumes == ("docfast/uploads",)
-    assert any("docfast/uploads" in warning and "Deployment docfast/web" in warning for warning in found.warnings)
+    resolved = resolve_restore(make_backup(reference_sources()))
+    assert "database/billing is skipped: target new-cluster has no database for it" in resolved.warnings
+    assert resolved.spec.empty_volumes == ("docfast/uploads",)
+    assert any("docfast/uploads" in warning and "Deployment docfast/web" in warning for warning in resolved.warnings)
 
 
-@pytest.mark.parametrize(("counted", "lacking"), [(1, ()), (3, ("2 of 3 CloudNativePG clusters",))])
-def test_cnpg_clusters_without_database_backup_cause_a_warning(counted: int, lacking: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(("counted", "without_backup"), [(1, ()), (3, ("2 of 3 CloudNativePG clusters",))])
+def test_cnpg_clusters_without_database_backup_cause_a_warning(counted: int, without_backup: tuple[str, ...]) -> None:
     kinds = {"a": {"group": "postgresql.cnpg.io", "plural": "clusters", "objects": counted}}
     backup = make_backup(reference_sources())
     manifests = replace(backup.sources["manifests"], details={"kinds": kinds})
     resolved = resolve_restore(replace(backup, sources={**backup.sources, "manifests": manifests}))
-    assert resolved.spec.empty_volumes == ("docfast/uploads", *lacking)
-    assert any("no backup of their databases" in warning for warning in resolved.warnings) is bool(lacking)
+    assert resolved.spec.empty_volumes == ("docfast/uploads", *without_backup)
+    assert any("no backup of their databases" in warning for warning in resolved.warnings) is bool(without_backup)
 
 
 def test_backed_up_volumes_are_restored_into_renamed_claims() -> None:
@@ -203,10 +203,10 @@ def test_sqlite_datastore_allows_only_one_server() -> None:
 
 
 def test_extra_server_copies_the_files_of_another_server() -> None:
-    found = resolve_restore(make_backup(reference_sources()), target={"servers": ["k3s-mgr", "s2"], "agents": []})
-    assert found.spec.servers[1].node == ""
-    assert found.spec.servers[1].files == found.spec.servers[0].files
-    assert any(warning.startswith("s2: the old cluster had fewer servers") for warning in found.warnings)
+    resolved = resolve_restore(make_backup(reference_sources()), target={"servers": ["k3s-mgr", "s2"], "agents": []})
+    assert resolved.spec.servers[1].node == ""
+    assert resolved.spec.servers[1].files == resolved.spec.servers[0].files
+    assert any(warning.startswith("s2: the old cluster had fewer servers") for warning in resolved.warnings)
 
 
 def test_servers_need_an_address_or_a_provider() -> None:
@@ -269,9 +269,9 @@ def test_namespace_mapping_applies_to_cnpg_clusters() -> None:
 def test_no_node_is_taken_over_twice(names: list[str], old: list[str]) -> None:
     found = dict(assign_old_nodes(names, old))
     assert list(found) == names
-    taken = [node for node in found.values() if node]
-    assert len(set(taken)) == len(taken)
-    assert len(taken) == min(len(names), len(old))
+    assigned = [node for node in found.values() if node]
+    assert len(set(assigned)) == len(assigned)
+    assert len(assigned) == min(len(names), len(old))
     assert all(found[name] == name for name in set(names) & set(old))
 
 
@@ -308,8 +308,8 @@ def test_rehearsal_takes_over_neither_identity_nor_server_names() -> None:
     with pytest.raises(UsageError, match="--replace"):
         resolve_restore(backup, expires=EXPIRES, replace=True)
     assert any("private network" in warning for warning in resolve_restore(backup, expires=EXPIRES).warnings)
-    own = resolve_restore(backup, expires=EXPIRES, target={**REFERENCE, "network": "rehearsals"})
-    assert not any("private network" in warning for warning in own.warnings)
+    custom = resolve_restore(backup, expires=EXPIRES, target={**REFERENCE, "network": "rehearsals"})
+    assert not any("private network" in warning for warning in custom.warnings)
 
 
 def test_partial_rehearsal_requires_a_new_namespace() -> None:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     Run = Callable[[StepCall], Mapping[str, Any] | None]
 
-pytestmark = pytest.mark.usefixtures("own_programs")
+pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
 _TIMEOUT = 20.0
 """Seconds to wait for something that should happen at once; only a failing test reaches this limit."""
@@ -94,7 +94,7 @@ def _history() -> journal.RestoreHistory:
 
 
 @pytest.mark.parametrize(
-    ("steps", "says"),
+    ("steps", "message"),
     [
         ([_step("a"), _step("a")], "the same id: a"),
         ([_step("a", "b")], "unknown dependencies: b"),
@@ -102,8 +102,8 @@ def _history() -> journal.RestoreHistory:
         ([_step("a", "a")], "dependency cycle: a"),
     ],
 )
-def test_duplicate_ids_unknown_dependencies_and_cycles_are_rejected(steps: list[Step], says: str) -> None:
-    with pytest.raises(ValueError, match=says):
+def test_duplicate_ids_unknown_dependencies_and_cycles_are_rejected(steps: list[Step], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         _plan(*steps)
 
 
@@ -113,7 +113,7 @@ def _plans(draw: st.DrawFn) -> tuple[Step, ...]:
     steps = []
     for number in range(count):
         needs = draw(st.sets(st.integers(0, number - 1), max_size=3)) if number else set()
-        steps.append(Step(f"s{number}", "do", "", tuple(f"s{need}" for need in sorted(needs))))
+        steps.append(Step(f"s{number}", "do", "", tuple(f"s{dependency}" for dependency in sorted(needs))))
     return tuple(draw(st.permutations(steps)))
 
 
@@ -159,8 +159,8 @@ def test_group_limits_concurrency_and_starts_steps_in_plan_order() -> None:
     groups = {"load": ConcurrencyGroup("databases", 2)}
     steps = [_step("load a"), _step("load b"), _step("load c"), _step("boot d"), _step("boot e", "boot d")]
 
-    def next_steps(done: set[str], begun: set[str]) -> list[str]:
-        return [step.id for step in ready_steps(steps, done, begun, groups)]
+    def next_steps(done: set[str], started: set[str]) -> list[str]:
+        return [step.id for step in ready_steps(steps, done, started, groups)]
 
     assert next_steps(set(), set()) == ["load a", "load b", "boot d"]
     assert next_steps({"load a"}, {"load b"}) == ["load c", "boot d"]
@@ -268,7 +268,7 @@ def test_restore_can_be_resumed_after_any_journal_line() -> None:
             called: list[str] = []
 
             def do(call: StepCall, called: list[str] = called) -> dict[str, int]:
-                assert all(call.results[need] == {"left": 1} for need in call.step.needs)
+                assert all(call.results[dependency] == {"left": 1} for dependency in call.step.needs)
                 called.append(call.step.id)
                 return {"left": 1}
 
@@ -427,39 +427,39 @@ def test_critical_path_is_the_longest_chain() -> None:
 @given(_plans(), st.lists(st.floats(0, 100), min_size=12, max_size=12))
 def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[Step, ...], times: list[float]) -> None:
     seconds = {f"s{number}": time for number, time in enumerate(times)}
-    found = find_critical_path(steps, seconds)
+    critical_path = find_critical_path(steps, seconds)
     by_id = {step.id: step for step in steps}
-    assert all(before in by_id[after].needs for before, after in zip(found.steps, found.steps[1:], strict=False))
+    assert all(before in by_id[after].needs for before, after in zip(critical_path.steps, critical_path.steps[1:], strict=False))
     ends: dict[str, float] = {}
     for step in step_graph.sort_steps(steps):
-        ends[step.id] = max((ends[need] for need in step.needs), default=0.0) + seconds[step.id]
-    assert found.seconds == pytest.approx(max(ends.values()), abs=0.001)
+        ends[step.id] = max((ends[dependency] for dependency in step.needs), default=0.0) + seconds[step.id]
+    assert critical_path.seconds == pytest.approx(max(ends.values()), abs=0.001)
 
 
 @pytest.fixture
-def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Retry steps without delay."""
     monkeypatch.setattr(executor, "RETRY_DELAYS", (0.0, 0.0, 0.0))
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("no_retry_delay")
 @pytest.mark.parametrize("error", [ConnectionCut("cut"), NodeUnreachable("gone")])
 def test_transient_errors_are_retried(error: DrkitError) -> None:
-    begun: list[bool] = []
+    resumed_flags: list[bool] = []
 
     def do(call: StepCall) -> None:
-        begun.append(call.is_retry)
-        if len(begun) < 3:
+        resumed_flags.append(call.is_retry)
+        if len(resumed_flags) < 3:
             raise error
 
     report = _run(_plan(_step("a")), {"a": do})
-    assert begun == [False, True, True]
+    assert resumed_flags == [False, True, True]
     (step,) = report.as_json()["steps"]
     assert step["status"] == "done"
     assert any(error.message in note for note in report.as_json()["notes"])
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("no_retry_delay")
 @pytest.mark.parametrize(("error", "times"), [(ConnectionCut("cut"), 4), (HostKeyError("other"), 1)])
 def test_retries_are_limited_and_skip_permanent_errors(error: DrkitError, times: int) -> None:
     called = []
@@ -473,7 +473,7 @@ def test_retries_are_limited_and_skip_permanent_errors(error: DrkitError, times:
     assert len(called) == times
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("no_retry_delay")
 def test_retries_stop_when_another_step_has_failed() -> None:
     called = []
     failed = threading.Event()
@@ -482,10 +482,10 @@ def test_retries_stop_when_another_step_has_failed() -> None:
         failed.set()
         raise RestoreFailed("broken")
 
-    def cut(_: StepCall) -> None:
+    def interrupt(_: StepCall) -> None:
         called.append(failed.wait(_TIMEOUT))
         raise ConnectionCut("cut")
 
     with pytest.raises(RestoreFailed):
-        _run(_plan(_step("a"), _step("b")), {"a": fail, "b": cut})
+        _run(_plan(_step("a"), _step("b")), {"a": fail, "b": interrupt})
     assert len(called) <= len(executor.RETRY_DELAYS)

@@ -54,9 +54,9 @@ class _Journal:
         for step in self.plan.steps:
             if step.id in self._done or not set(step.needs) <= ends.keys():
                 continue
-            began = max((ends[need] for need in step.needs), default=0.0)
-            ended = began + _SECONDS.get(step.action, 2.5)
-            events.append((began, {"step": step.id, "status": journal.STARTED}))
+            started = max((ends[dependency] for dependency in step.needs), default=0.0)
+            ended = started + _SECONDS.get(step.action, 2.5)
+            events.append((started, {"step": step.id, "status": journal.STARTED}))
             if step.id == until:
                 events += (
                     []
@@ -81,11 +81,11 @@ class _Journal:
         return restore_report.build_report(self.plan, history, "20260301t120000z-abc123")
 
 
-def _plan(*more: Step) -> RestorePlan:
+def _plan(*extra: Step) -> RestorePlan:
     drawn = (PlannedSource("datastore", "20260301T030000Z-abc123", 18_000, 12_000_000),)
     return RestorePlan(
         "new-cluster",
-        (*cluster_plan.build_cluster_steps(reference()), *more),
+        (*cluster_plan.build_cluster_steps(reference()), *extra),
         drawn,
         ("the <b>plan</b> warns",),
         "etcd",
@@ -128,9 +128,9 @@ def test_json_has_the_keys_that_scripts_use() -> None:
     document = json.loads(json.dumps(_resumed().as_json()))
     assert {
         "request",
-        "target", "started", "point", "draws_on", "proofs_equal", "rto_seconds", "roles_made", "warnings", "steps"
+        "target", "started", "point", "sources", "verified", "rto_seconds", "roles_created", "warnings", "steps"
     } <= document.keys()  # fmt: skip
-    assert document["proofs_equal"] is True
+    assert document["verified"] is True
     assert document["started"] == "2026-03-01T12:00:00Z"
     assert {step["status"] for step in document["steps"]} == {"done"}
     assert any(step["critical"] for step in document["steps"])
@@ -141,9 +141,9 @@ def test_failed_restore_is_not_reported_as_verified() -> None:
     written = _Journal(_plan())
     written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
     result = written.report()
-    assert result.as_json()["proofs_equal"] is False
+    assert result.as_json()["verified"] is False
     assert "all fingerprints match" not in "\n".join(
-        (*report_output.format_report(result), report_output.render_html(result, ACTION_CATEGORIES))
+        (*report_output.format_report(result), report_output.render_html(result))
     )
 
 
@@ -152,7 +152,7 @@ def test_restore_destroyed_before_finishing_is_not_a_success() -> None:
     written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
     written.records.append({"status": journal.DESTROYED})
     result = written.report()
-    assert result.as_json()["proofs_equal"] is False
+    assert result.as_json()["verified"] is False
     assert report_output.format_report(result)[-1].startswith("not restored: failed")
 
 
@@ -163,7 +163,7 @@ def test_every_action_has_a_kind() -> None:
 
 
 def test_html_report_is_self_contained_and_escapes_names() -> None:
-    html = report_output.render_html(_resumed(), ACTION_CATEGORIES)
+    html = report_output.render_html(_resumed())
     parsed = html_checks.self_contained(html)
     assert "<b>plan</b>" not in html
     assert "\x1b" not in html
@@ -184,7 +184,7 @@ def test_chart_has_accessible_labels_and_tooltips() -> None:
 
 
 def _parse_chart(result: RestoreReport) -> ET.Element:
-    return ET.fromstring(report_output.render_waterfall(result, ACTION_CATEGORIES))  # noqa: S314 - trusted input
+    return ET.fromstring(report_output.render_waterfall(result))  # noqa: S314 - trusted input
 
 
 def _number(element: ET.Element, name: str) -> float:
@@ -195,7 +195,7 @@ def test_bars_do_not_overlap_labels() -> None:
     chart = _parse_chart(_resumed())
     bars = [element for element in chart.iter("rect") if str(element.get("class")).startswith("bar")]
     labels = [element for element in chart.iter("text") if str(element.get("class")).startswith("label")]
-    durations = [element for element in chart.iter("text") if element.get("class") == "took"]
+    durations = [element for element in chart.iter("text") if element.get("class") == "duration"]
     left = min(_number(bar, "x") for bar in bars)
     right = max(_number(bar, "x") + _number(bar, "width") for bar in bars)
     # A 12 px monospace font is at most 7.3 px wide per character.
@@ -212,16 +212,16 @@ def test_bars_do_not_overlap_labels() -> None:
 def test_time_axis_is_monotonic_with_fixed_gaps_and_spaced_ticks(
     attempts: list[tuple[float, float]], moments: list[float]
 ) -> None:
-    began, reports = 0.0, []
+    started, reports = 0.0, []
     for number, (seconds, gap) in enumerate(attempts, 1):
-        reports.append(AttemptReport(number, "", began, seconds, "failed"))
-        began += seconds + gap
+        reports.append(AttemptReport(number, "", started, seconds, "failed"))
+        started += seconds + gap
     axis = TimeAxis(reports, 300, 1000)
     end = reports[-1].began + reports[-1].seconds
     first, second = sorted(moment * end for moment in moments)
     assert 300 <= axis.x(first) <= axis.x(second) <= 1000 + 1e-6
     assert all(gap.right - gap.left == pytest.approx(GAP_WIDTH) for gap in axis.gaps)
-    positions = [place for place, _ in axis.ticks()]
+    positions = [position for position, _ in axis.ticks()]
     assert all(after - before >= 72 for before, after in pairwise(positions))
 
 
@@ -245,7 +245,7 @@ return {
 @pytest.mark.parametrize("width", [1280, 820])
 def test_chart_has_no_overlap_or_overflow_in_a_browser(tmp_path: Path, width: int) -> None:
     layout = html_checks.evaluate_in_browser(
-        report_output.render_html(_resumed(), ACTION_CATEGORIES), _MEASURE, width, tmp_path
+        report_output.render_html(_resumed()), _MEASURE, width, tmp_path
     )
     assert layout["bars"] > 40
     assert {key: layout[key] for key in ("met", "doubled", "outside", "wide")} == {
@@ -265,19 +265,19 @@ def test_estimates_come_from_earlier_runs_of_the_same_action() -> None:
     )
     samples = [DurationSample("load", 1_000_000_000, seconds) for seconds in (9.0, 10.0, 30.0)]
     samples += [DurationSample("load", 1000, 0.2)] + [DurationSample("boot", 0, seconds) for seconds in (20.0, 40.0)]
-    found = restore_report.estimate_plan(steps, samples[:3] + samples[4:], {})
-    assert found.steps == {"load a": 20.0, "boot": 30.0}
-    assert found.unknown == ("new",)
-    assert found.path.seconds == 30.0
+    estimate = restore_report.estimate_plan(steps, samples[:3] + samples[4:], {})
+    assert estimate.steps == {"load a": 20.0, "boot": 30.0}
+    assert estimate.unknown == ("new",)
+    assert estimate.path.seconds == 30.0
 
 
 def test_estimate_respects_concurrency_limits() -> None:
     loads = tuple(Step(f"load {number}", "load", "") for number in range(5))
     steps = (*loads, Step("boot", "boot", ""), Step("end", "end", "", tuple(step.id for step in loads)))
     samples = [DurationSample("load", 0, 10.0), DurationSample("boot", 0, 25.0), DurationSample("end", 0, 1.0)]
-    found = restore_report.estimate_plan(steps, samples, {"load": ConcurrencyGroup("databases", 2)})
-    assert (found.seconds, found.path.seconds) == (31.0, 25.0)
-    assert found.as_json()["seconds"] == 31.0
+    estimate = restore_report.estimate_plan(steps, samples, {"load": ConcurrencyGroup("databases", 2)})
+    assert (estimate.seconds, estimate.path.seconds) == (31.0, 25.0)
+    assert estimate.as_json()["seconds"] == 31.0
     assert restore_report.estimate_plan(steps, samples, {}).seconds == 25.0
 
 
@@ -305,11 +305,11 @@ def test_only_uninterrupted_steps_are_used_as_samples() -> None:
 
 def test_plan_shows_estimates_or_their_absence() -> None:
     plan = _plan()
-    nothing = "\n".join(report_output.format_plan(plan, restore_report.estimate_plan(plan.steps, [], {})))
-    assert "no similar restore has run on this machine" in nothing
-    assert "datastore  20260301T030000Z-abc123  5 h 0 min" in nothing
-    some = report_output.format_plan(
+    without_history = "\n".join(report_output.format_plan(plan, restore_report.estimate_plan(plan.steps, [], {})))
+    assert "no similar restore has run on this machine" in without_history
+    assert "datastore  20260301T030000Z-abc123  5 h 0 min" in without_history
+    with_history = report_output.format_plan(
         plan, restore_report.estimate_plan(plan.steps, [DurationSample("server", 0, 31.0)], {})
     )
-    assert any(re.search(r"server k3s-w1 .* 31\.0 s +network$", line) for line in some)
-    assert some[-1].startswith("estimate: at least 31.0 s")
+    assert any(re.search(r"server k3s-w1 .* 31\.0 s +network$", line) for line in with_history)
+    assert with_history[-1].startswith("estimate: at least 31.0 s")

@@ -120,14 +120,14 @@ def test_referenced_file_missing_from_the_backup_is_reported() -> None:
     assert any("/etc/audit.yaml, which was not backed up" in note for note in rewrite_node(node).notes)
 
 
-@pytest.mark.parametrize(("made", "expected"), [("hcloud://42", ["provider-id=hcloud://42"]), ("", [])])
-def test_old_provider_id_is_replaced_or_dropped(made: str, expected: list[str]) -> None:
+@pytest.mark.parametrize(("provider_id", "expected"), [("hcloud://42", ["provider-id=hcloud://42"]), ("", [])])
+def test_old_provider_id_is_replaced_or_dropped(provider_id: str, expected: list[str]) -> None:
     """The cloud controller deletes a node whose server no longer exists."""
     unit = (
         "[Service]\nExecStart=/usr/local/bin/k3s \\\n    agent \\\n        '--kubelet-arg=provider-id=hcloud://7' \\\n"
         "        '--kubelet-arg=cloud-provider=external' \\\n"
     )
-    machine = replace(AGENT, provider_id=made)
+    machine = replace(AGENT, provider_id=provider_id)
     result = rewrite_node(make_old_node("w1", "10.0.0.3", **{"/etc/systemd/system/k3s-agent.service": unit}), machine)
     assert effective_config(result, machine).value("kubelet-arg") == ["cloud-provider=external", *expected]
     assert not any(b"hcloud://7" in file.content for file in result.files.values())
@@ -143,15 +143,15 @@ def test_canal_configuration_is_unchanged_and_its_manifest_suspended() -> None:
 
 
 def test_replacement_of_a_packaged_manifest_is_not_suspended() -> None:
-    packaged, own = f"{SERVER}/manifests/coredns.yaml", f"{SERVER}/manifests/drkit-coredns.yaml"
-    node = make_old_node("srv1", "10.0.0.2", **{packaged: "a: 1\n", f"{packaged}.skip": "", own: "a: 2\n"})
+    packaged, custom = f"{SERVER}/manifests/coredns.yaml", f"{SERVER}/manifests/drkit-coredns.yaml"
+    node = make_old_node("srv1", "10.0.0.2", **{packaged: "a: 1\n", f"{packaged}.skip": "", custom: "a: 2\n"})
     result = rewrite_node(node)
-    assert (packaged in result.files, f"{packaged}.skip" in result.files, file_text(result, own)) == (
+    assert (packaged in result.files, f"{packaged}.skip" in result.files, file_text(result, custom)) == (
         False,
         True,
         "a: 2\n",
     )
-    assert f"{own}.skip" not in result.files
+    assert f"{custom}.skip" not in result.files
 
 
 def test_external_datastore_endpoint_is_kept_or_overridden_but_not_reported() -> None:
@@ -426,16 +426,16 @@ def test_address_substrings_are_not_replaced(before: str, now: str) -> None:
 def test_separate_and_joined_flag_values_parse_alike(given_flags: list[tuple[str, str]]) -> None:
     separate = [word for name, value in given_flags for word in (f"--{name}", value)]
     joined = [f"--{name}={value}" for name, value in given_flags]
-    found = parse_flags(["k3s", "server", *separate])
-    assert found == parse_flags(["k3s", "server", *joined])
+    flags = parse_flags(["k3s", "server", *separate])
+    assert flags == parse_flags(["k3s", "server", *joined])
     for name in {name for name, _ in given_flags}:
         values = [value for flag, value in given_flags if flag == name]
-        assert found is not None
-        assert found[name] in (values, values[-1] if len(values) == 1 else None)
+        assert flags is not None
+        assert flags[name] in (values, values[-1] if len(values) == 1 else None)
 
 
 def test_backup_parser_reads_the_same_settings_from_rewritten_files() -> None:
-    found = rewrite_node(make_old_node("srv1", "10.0.0.2", unit=INSTALLED))
-    settings = k3s.parse_settings({path: file.content for path, file in found.files.items()})
-    assert settings == found.settings
+    setup = rewrite_node(make_old_node("srv1", "10.0.0.2", unit=INSTALLED))
+    settings = k3s.parse_settings({path: file.content for path, file in setup.files.items()})
+    assert settings == setup.settings
     assert settings.cluster_init

@@ -62,8 +62,8 @@ TOPOLOGY: dict[str, Any] = {
 def test_private_addresses_are_preferred_within_the_cluster(
     public: tuple[str, ...], private: tuple[str, ...], expected: tuple[Any, ...]
 ) -> None:
-    found = build_new_node(ProvisionedServer("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
-    assert found == NewNode("k3s-w1-r1", "agent", *expected)
+    new_node = build_new_node(ProvisionedServer("k3s-w1-r1", "k3s-w1", public[0], public, private), "agent", HETZNER)
+    assert new_node == NewNode("k3s-w1-r1", "agent", *expected)
 
 
 def test_server_is_not_ready_until_its_private_address_is_up() -> None:
@@ -83,8 +83,8 @@ def test_server_round_trips_through_the_journal() -> None:
 
 def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
     """A newly created server inherits the key but not the user or port."""
-    own, old = SshConfig(key=None, port=2222), SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
-    assert target_ssh_settings(own, old, creates_servers=True) == SshConfig(user="root", port=2222)
+    target_ssh, old = SshConfig(key=None, port=2222), SshConfig(user="admin", port=2200, key=Path("id"), jump="bastion")
+    assert target_ssh_settings(target_ssh, old, creates_servers=True) == SshConfig(user="root", port=2222)
     assert target_ssh_settings(SshConfig(), old, creates_servers=True) == SshConfig(
         user="root", key=Path("id"), jump="bastion"
     )
@@ -103,26 +103,26 @@ def resolve_to_self(host: str) -> frozenset[str]:
 
 def test_old_cluster_endpoints_prefer_configured_addresses_and_are_unique() -> None:
     cluster = ClusterConfig(servers=[Server(name="k3s-mgr", address="192.0.2.1")], ssh=SshConfig(port=2222))
-    found = old_cluster.list_old_endpoints(cluster, "https://k3s.example.org:6443", TOPOLOGY, resolve_to_self)
-    assert [str(endpoint) for endpoint in found] == [
+    endpoints = old_cluster.list_old_endpoints(cluster, "https://k3s.example.org:6443", TOPOLOGY, resolve_to_self)
+    assert [str(endpoint) for endpoint in endpoints] == [
         "k3s-mgr at 192.0.2.1:2222",
         "k3s-mgr at 192.0.2.1:6443",
         "k3s-w1 at 198.51.100.7:2222",
         "the API at k3s.example.org:6443",
     ]
     dns = {"k3s.example.org": frozenset({"192.0.2.1"})}
-    again = old_cluster.list_old_endpoints(
+    other_endpoints = old_cluster.list_old_endpoints(
         cluster, "https://k3s.example.org:6443", TOPOLOGY, lambda host: dns.get(host, resolve_to_self(host))
     )
-    assert [endpoint.node for endpoint in again] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
+    assert [endpoint.node for endpoint in other_endpoints] == ["k3s-mgr", "k3s-mgr", "k3s-w1"]
 
 
 def test_loopback_is_not_an_endpoint_of_the_old_cluster() -> None:
     """A leftover tunnel or the new cluster could answer there."""
-    found = old_cluster.list_old_endpoints(
+    endpoints = old_cluster.list_old_endpoints(
         ClusterConfig(), "https://localhost:6443", TOPOLOGY, lambda host: frozenset({host, "127.0.0.1"})
     )
-    assert "" not in {endpoint.node for endpoint in found}
+    assert "" not in {endpoint.node for endpoint in endpoints}
 
 
 def test_no_endpoints_are_probed_behind_a_jump_host() -> None:
@@ -137,8 +137,8 @@ def test_load_balancer_is_not_an_endpoint_of_the_old_cluster() -> None:
     """A load balancer accepts connections even if all its targets are dead."""
     balancer = {"public_net": {"ipv4": {"ip": "203.0.113.9"}}, "private_net": []}
     known = {**TOPOLOGY, "hetzner": {"load_balancers": [balancer]}}
-    found = old_cluster.list_old_endpoints(ClusterConfig(), "https://203.0.113.9:6443", known, resolve_to_self)
-    assert "203.0.113.9" not in {endpoint.host for endpoint in found}
+    endpoints = old_cluster.list_old_endpoints(ClusterConfig(), "https://203.0.113.9:6443", known, resolve_to_self)
+    assert "203.0.113.9" not in {endpoint.host for endpoint in endpoints}
 
 
 def test_only_servers_known_to_the_provider_can_be_fenced() -> None:
@@ -161,7 +161,7 @@ UNKNOWN, DELETED = OldServerStatus("w1", off=False), OldServerStatus("w1", off=T
 
 
 @pytest.mark.parametrize(
-    ("seen", "refused", "helps"),
+    ("seen", "refused", "hint"),
     [
         (old_cluster.OldClusterState((ENDPOINT,), (), (OFF,)), "", ""),
         (old_cluster.OldClusterState((ENDPOINT,), (), (UNKNOWN,)), "", ""),
@@ -183,11 +183,11 @@ UNKNOWN, DELETED = OldServerStatus("w1", off=False), OldServerStatus("w1", off=T
     ],
 )
 def test_restore_proceeds_only_if_the_old_cluster_is_dead(
-    seen: old_cluster.OldClusterState, refused: str, helps: str
+    seen: old_cluster.OldClusterState, refused: str, hint: str
 ) -> None:
     refusal = old_cluster.objection_to_restore(seen, may_switch_off=False, must_be_off=False)
     assert (refusal is None) == (not refused)
-    assert refusal is None or (refused in refusal[0] and helps in refusal[1])
+    assert refusal is None or (refused in refusal[0] and hint in refusal[1])
     refusal_with_fencing = old_cluster.objection_to_restore(seen, may_switch_off=True, must_be_off=False)
     assert (refusal_with_fencing is None) is (not refused or ON in seen.servers)
 

@@ -29,11 +29,11 @@ REQUEST = CleanupRequest("restore-1", datetime(2026, 3, 1, 11, tzinfo=UTC))
 DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS, _, CRON_JOBS, JOBS = stale_objects.WORKLOADS
 
 
-def make_object(kind: Resource, name: str, namespace: str = "app", *, at: str = OLD, **more: Any) -> Object:
-    metadata: Object = {"name": name, "uid": f"uid-{name}", "creationTimestamp": at, **more.pop("metadata", {})}
+def make_object(kind: Resource, name: str, namespace: str = "app", *, at: str = OLD, **extra: Any) -> Object:
+    metadata: Object = {"name": name, "uid": f"uid-{name}", "creationTimestamp": at, **extra.pop("metadata", {})}
     if kind.namespaced:
         metadata["namespace"] = namespace
-    return {"apiVersion": kind.api_version, "kind": kind.kind, "metadata": metadata, **more}
+    return {"apiVersion": kind.api_version, "kind": kind.kind, "metadata": metadata, **extra}
 
 
 def by_kind(*objects: Object) -> dict[Resource, list[Object]]:
@@ -110,7 +110,7 @@ def planned_operations(*objects: Object, request: CleanupRequest = SKIP_DB_CLAIM
 
 
 def test_objects_of_old_machines_are_deleted() -> None:
-    found = {about for verb, about in planned_operations(*OBJECTS) if verb == "delete"}
+    found = {subject for verb, subject in planned_operations(*OBJECTS) if verb == "delete"}
     assert found == {
         "Node srv1",
         "Secret kube-system/srv1.node-password.k3s",
@@ -127,14 +127,14 @@ def test_objects_of_old_machines_are_deleted() -> None:
 
 def test_restore_is_recorded_and_workloads_suspended_before_deletions() -> None:
     """If k3s starts after a crash halfway through, these workloads must not run."""
-    found = planned_operations(*OBJECTS)
-    assert found[:4] == [
+    operations = planned_operations(*OBJECTS)
+    assert operations[:4] == [
         ("apply", "ConfigMap kube-system/drkit-restore"),
         ("patch", "Deployment app/web"),
         ("patch", "CronJob app/nightly"),
         ("patch", "ReplicaSet app/web-abc"),
     ]
-    assert ("patch", "Deployment app/static") not in found
+    assert ("patch", "Deployment app/static") not in operations
 
 
 def test_workload_mounting_a_restored_volume_is_suspended() -> None:
@@ -149,9 +149,9 @@ def test_workload_mounting_a_restored_volume_is_suspended() -> None:
 
 
 def test_finalizers_are_removed_before_deletion() -> None:
-    found = planned_operations(*OBJECTS)
-    assert found.index(("patch", "Node srv1")) == found.index(("delete", "Node srv1")) - 1
-    assert ("patch", "CSINode srv1") not in found
+    operations = planned_operations(*OBJECTS)
+    assert operations.index(("patch", "Node srv1")) == operations.index(("delete", "Node srv1")) - 1
+    assert ("patch", "CSINode srv1") not in operations
 
 
 def test_lost_volumes_and_unmanaged_pods_are_reported() -> None:
@@ -203,8 +203,8 @@ def test_terminating_objects_are_deleted_but_not_reported_or_recreated() -> None
     claim["metadata"]["deletionTimestamp"] = OLD
     selected = plan_cleanup(by_kind(node, pod, unmanaged, claim, local_volume("pv-1", "files")), SKIP_DB_CLAIM)
     found = [(operation.verb, operation.description) for operation in selected.operations]
-    for about in ("Node srv1", "Pod app/nightly-1-abc", "PersistentVolumeClaim app/files"):
-        assert found.index(("patch", about)) == found.index(("delete", about)) - 1
+    for subject in ("Node srv1", "Pod app/nightly-1-abc", "PersistentVolumeClaim app/files"):
+        assert found.index(("patch", subject)) == found.index(("delete", subject)) - 1
     assert ("delete", "Pod app/by-hand") in found
     assert ("apply", "PersistentVolumeClaim app/files") not in found
     assert (selected.lost, selected.warnings) == ((), ())
@@ -219,7 +219,7 @@ def test_marker_of_an_earlier_restore_is_replaced() -> None:
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Yield an in-memory API server that contains ``OBJECTS``."""
     with memory_api() as api:
         api.resources = [
@@ -232,24 +232,24 @@ def memory() -> Iterator[MemoryApi]:
         yield api
 
 
-def state(memory: MemoryApi) -> dict[str, Any]:
+def state(api_server: MemoryApi) -> dict[str, Any]:
     """Return all objects by path and name, without their UIDs."""
     return {
         f"{path} {item['metadata']['name']}": {**item, "metadata": {**item["metadata"], "uid": ""}}
-        for path, objects in memory.objects.items()
+        for path, objects in api_server.objects.items()
         for item in objects
     }
 
 
-def test_cleanup_is_idempotent(memory: MemoryApi) -> None:
-    api = connect(memory.access)
+def test_cleanup_is_idempotent(api_server: MemoryApi) -> None:
+    api = connect(api_server.access)
     assert cluster_api.read_restore_id(api) == ""
     assert [volume.claim for volume in cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).lost] == ["files"]
     assert cluster_api.read_restore_id(api) == "restore-1"
-    after, request_count = state(memory), len(memory.requests)
+    after, request_count = state(api_server), len(api_server.requests)
     assert cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM).operations == ()
-    assert state(memory) == after
-    assert not [request for request in memory.requests[request_count:] if not request.startswith("GET")]
+    assert state(api_server) == after
+    assert not [request for request in api_server.requests[request_count:] if not request.startswith("GET")]
     assert "/api/v1/persistentvolumeclaims files" in after
 
 
@@ -258,76 +258,76 @@ def test_interrupted_cleanup_reaches_the_same_state() -> None:
     assert operations
     final_states = []
     for stop_after in range(len(operations) + 1):
-        with memory_api() as memory:
-            memory.resources = [
+        with memory_api() as api_server:
+            api_server.resources = [
                 type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
                 for kind in stale_objects.CLEANUP_KINDS
             ]
             for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
-                memory.objects[kind.path] = objects
-            api = connect(memory.access)
+                api_server.objects[kind.path] = objects
+            api = connect(api_server.access)
             for operation in operations[:stop_after]:
                 perform_operation(api, operation)
             cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
-            final_states.append(state(memory))
+            final_states.append(state(api_server))
         assert final_states[-1] == final_states[0], f"after {stop_after} operations"
 
 
-def test_resuming_restores_suspended_workloads(memory: MemoryApi) -> None:
-    api = connect(memory.access)
+def test_resuming_restores_suspended_workloads(api_server: MemoryApi) -> None:
+    api = connect(api_server.access)
     cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
-    (web,) = [item for item in memory.objects[DEPLOYMENTS.path] if item["metadata"]["name"] == "web"]
+    (web,) = [item for item in api_server.objects[DEPLOYMENTS.path] if item["metadata"]["name"] == "web"]
     assert (web["spec"]["replicas"], SUSPENDED_ANNOTATION in web["metadata"]["annotations"]) == (0, True)
-    (replica_set,) = memory.objects[REPLICA_SETS.path]
+    (replica_set,) = api_server.objects[REPLICA_SETS.path]
     replica_set["metadata"]["annotations"] = dict(web["metadata"]["annotations"])  # as the Deployment controller does
     assert cluster_api.resume_workloads(api) == ["Deployment app/web", "CronJob app/nightly"]
     assert (web["spec"]["replicas"], web["metadata"].get("annotations")) == (2, None)
     assert not replica_set["metadata"]["annotations"]
-    assert memory.objects[CRON_JOBS.path][0]["spec"] == {"suspend": False}
+    assert api_server.objects[CRON_JOBS.path][0]["spec"] == {"suspend": False}
     assert cluster_api.resume_workloads(api) == []
 
 
-def test_freshly_initialized_cluster_is_not_mistaken_for_the_restored_one(memory: MemoryApi) -> None:
+def test_freshly_initialized_cluster_is_not_mistaken_for_the_restored_one(api_server: MemoryApi) -> None:
     """In a restored cluster, ``kube-system`` is older than the backup."""
-    api = connect(memory.access)
+    api = connect(api_server.access)
     with pytest.raises(RestoreFailed, match="started a new cluster"):
         cluster_api.require_restored_datastore(api, REQUEST.backup_time)
-    memory.resources.append(NAMESPACES)
-    memory.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system", at=NEW)]
+    api_server.resources.append(NAMESPACES)
+    api_server.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system", at=NEW)]
     with pytest.raises(RestoreFailed, match="started a new cluster"):
         cluster_api.require_restored_datastore(api, REQUEST.backup_time)
-    memory.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system")]
+    api_server.objects[NAMESPACES.path] = [make_object(NAMESPACES, "kube-system")]
     cluster_api.require_restored_datastore(api, REQUEST.backup_time)
 
 
-def test_reappearing_object_is_an_error_instead_of_an_endless_loop(memory: MemoryApi) -> None:
+def test_reappearing_object_is_an_error_instead_of_an_endless_loop(api_server: MemoryApi) -> None:
 
     def recreate(_: str) -> None:
-        if not memory.objects[stale_objects.CSI_NODES.path]:
-            memory.add(stale_objects.CSI_NODES, make_object(stale_objects.CSI_NODES, "srv1"))
+        if not api_server.objects[stale_objects.CSI_NODES.path]:
+            api_server.add(stale_objects.CSI_NODES, make_object(stale_objects.CSI_NODES, "srv1"))
 
-    memory.on_request = recreate
+    api_server.on_request = recreate
     with pytest.raises(RestoreFailed, match="CSINode srv1"):
-        cluster_api.remove_stale_objects(connect(memory.access), SKIP_DB_CLAIM)
+        cluster_api.remove_stale_objects(connect(api_server.access), SKIP_DB_CLAIM)
 
 
-def test_setting_node_labels_and_waiting_for_readiness(memory: MemoryApi) -> None:
+def test_setting_node_labels_and_waiting_for_readiness(api_server: MemoryApi) -> None:
     """A node without a pod network counts as ready if the network is applied later."""
-    api = connect(memory.access)
+    api = connect(api_server.access)
     cluster_api.set_labels(api, "new1", {"node-role.kubernetes.io/worker": "true"})
-    node = memory.objects[stale_objects.NODES.path][1]
+    node = api_server.objects[stale_objects.NODES.path][1]
     assert node["metadata"]["labels"] == {"node-role.kubernetes.io/worker": "true"}
     with pytest.raises(RestoreFailed, match=r"node \S+ not found"):
-        cluster_api.set_labels(api, "nobody", {"a": "b"})
-    with pytest.raises(RestoreFailed, match="new1, nobody"):
-        cluster_api.wait_for_nodes(api, ["new1", "nobody"], 0, pause=lambda _: None)
+        cluster_api.set_labels(api, "unknown", {"a": "b"})
+    with pytest.raises(RestoreFailed, match="new1, unknown"):
+        cluster_api.wait_for_nodes(api, ["new1", "unknown"], 0)
     message = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:..."
     node["status"] = {"conditions": [{"type": "Ready", "status": "False", "message": message}]}
-    cluster_api.wait_for_nodes(api, ["new1"], 0, network=False, pause=lambda _: None)
+    cluster_api.wait_for_nodes(api, ["new1"], 0, network=False)
     with pytest.raises(RestoreFailed, match="new1"):
-        cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)
+        cluster_api.wait_for_nodes(api, ["new1"], 0)
     node["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
-    cluster_api.wait_for_nodes(api, ["new1"], 0, pause=lambda _: None)
+    cluster_api.wait_for_nodes(api, ["new1"], 0)
 
 
 def test_network_volume_stays_bound_unless_it_is_replaced() -> None:

@@ -70,7 +70,7 @@ def test_suspending_is_idempotent_and_reversible(obj: Object) -> None:
     assert suspend_workloads.resume_patch(suspended) is not None
     assert suspend_workloads.suspend(suspended) == suspended
     assert suspend_workloads.suspend_patch(suspended) is None
-    assert suspend_workloads.resume(suspended) == obj
+    assert apply_merge_patch(suspended, suspend_workloads.resume_patch(suspended)) == obj
     assert suspend_workloads.resume_patch(obj) is None
 
 
@@ -110,16 +110,16 @@ def owned(obj: Object, kind: str, name: str, api: str = "apps/v1") -> Object:
     return obj
 
 
-def make_object(kind: str, name: str, **more: Any) -> Object:
-    return {"kind": kind, "metadata": {"name": name, "namespace": "app"}, **more}
+def make_object(kind: str, name: str, **extra: Any) -> Object:
+    return {"kind": kind, "metadata": {"name": name, "namespace": "app"}, **extra}
 
 
 def test_cronjobs_poolers_database_clients_and_external_dns_are_suspended() -> None:
-    done = {"conditions": [{"type": "Complete", "status": "True"}]}
+    completed = {"conditions": [{"type": "Complete", "status": "True"}]}
     objects = [
         make_object("CronJob", "nightly"),
         owned(make_object("Job", "nightly-1"), "CronJob", "nightly", "batch/v1"),
-        owned(make_object("Job", "nightly-0", status=done), "CronJob", "nightly", "batch/v1"),
+        owned(make_object("Job", "nightly-0", status=completed), "CronJob", "nightly", "batch/v1"),
         make_object("Job", "migrate"),
         make_object("Job", "other"),
         make_object("Deployment", "web"),
@@ -244,9 +244,9 @@ def test_referenced_values_and_arguments_mark_a_database_client(container: dict[
     assert find_database_clients([make_deployment("app", **container)], DATABASES, MAPS, SECRETS) == {
         ("Deployment", "app", "web")
     }
-    elsewhere = [{**obj, "metadata": {**obj["metadata"], "namespace": "other"}} for obj in (*MAPS, *SECRETS)]
+    other_namespace = [{**obj, "metadata": {**obj["metadata"], "namespace": "other"}} for obj in (*MAPS, *SECRETS)]
     if "args" not in container and "command" not in container:
-        assert not find_database_clients([make_deployment("app", **container)], DATABASES, elsewhere[:1], elsewhere[1:])
+        assert not find_database_clients([make_deployment("app", **container)], DATABASES, other_namespace[:1], other_namespace[1:])
 
 
 @pytest.mark.parametrize(

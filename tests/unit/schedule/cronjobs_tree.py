@@ -28,7 +28,7 @@ ALL_JOBS = {
 """Settings that enable every kind of job."""
 
 
-def config_document(**more: Any) -> dict[str, Any]:
+def config_document(**extra: Any) -> dict[str, Any]:
     """Return a small ``drkit.yaml`` document with both vaults."""
     vault = {"passphrase": {"file": "/root/keys/passphrase"}, "ssh": {"key": "/root/.ssh/box"}}
     other = {"passphrase": {"file": "/root/keys/other"}, "ssh": {"key": "/root/.ssh/other"}}
@@ -36,12 +36,12 @@ def config_document(**more: Any) -> dict[str, Any]:
         "cluster": {"url": "ssh://u1@box.example:23/./c", "schedule": "0 3 * * *", **vault},
         "databases": {"url": "ssh://u1@box.example:23/./d", "schedule": "0 */6 * * *", **other},
     }
-    return {"vaults": vaults, "databases": [{"cnpg": "postgres/main-db"}], **more}
+    return {"vaults": vaults, "databases": [{"cnpg": "postgres/main-db"}], **extra}
 
 
-def config(**more: Any) -> Config:
+def config(**extra: Any) -> Config:
     """Return the parsed configuration, including the repositories of the pods."""
-    parsed = Config.model_validate(config_document(**more))
+    parsed = Config.model_validate(config_document(**extra))
     return parsed.with_shares(repositories(parsed))
 
 

@@ -25,43 +25,41 @@ if TYPE_CHECKING:
 BEGIN = datetime(2026, 3, 2, 1, tzinfo=UTC)
 _PROGRAM = """
 import os, pathlib, signal, sys, time
-what, *more = sys.argv[1:]
+action, *args = sys.argv[1:]
 def until(file):
     while not pathlib.Path(file).exists():
         time.sleep(0.01)
-if what == "note":
-    with open(more[0], "a") as file:
+if action == "count":
+    with open(args[0], "a") as file:
         file.write("run\\n")
-elif what == "wait":
-    pathlib.Path(more[0]).touch()
-    until(more[1])
-elif what == "exit":
-    sys.exit(int(more[0]))
-elif what == "exit-as":
-    sys.exit(int(pathlib.Path(more[0]).read_text()))
-elif what == "kill":
-    os.kill(os.getpid(), int(more[0]))
-elif what == "undo":
+elif action == "wait":
+    pathlib.Path(args[0]).touch()
+    until(args[1])
+elif action == "exit":
+    sys.exit(int(args[0]))
+elif action == "exit-as":
+    sys.exit(int(pathlib.Path(args[0]).read_text()))
+elif action == "kill":
+    os.kill(os.getpid(), int(args[0]))
+elif action == "undo":
     def undo(*_):
-        pathlib.Path(more[1]).touch()
+        pathlib.Path(args[1]).touch()
         sys.exit(130)
     signal.signal(signal.SIGTERM, undo)
-    pathlib.Path(more[0]).touch()
+    pathlib.Path(args[0]).touch()
     while True:
         time.sleep(0.01)
-elif what == "deaf":
+elif action == "ignore-sigterm":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    pathlib.Path(more[0]).touch()
+    pathlib.Path(args[0]).touch()
     while True:
         time.sleep(1)
-elif what == "flood":
+elif action == "flood":
     for stream in (sys.stdout, sys.stderr):
         for _ in range(64):
             stream.write("x" * 1024 * 1024)
     print("last words", file=sys.stderr)
     print("{}")
-elif what == "say":
-    print(more[0], file=sys.stderr)
 """
 PROGRAM = (sys.executable, "-I", "-S", "-c", _PROGRAM)
 
@@ -77,7 +75,7 @@ class RecordingLog:
 
 
 @dataclass
-class Scene:
+class SchedulerHarness:
     """The environment of a scheduler. Each ``daemon()`` starts from the state that the previous one left."""
 
     path: Path
@@ -107,7 +105,7 @@ class Scene:
 
     def counting_job(self, cron: str = "0 3 * * *", zone: str = "UTC", name: str = "runs") -> ScheduledJob:
         """Return a job that counts its runs in a file."""
-        return job("note", str(self.path / name), name=name, cron=cron, zone=zone)
+        return job("count", str(self.path / name), name=name, cron=cron, zone=zone)
 
     def changes(self) -> list[str]:
         """Return the change reported by each event so far."""

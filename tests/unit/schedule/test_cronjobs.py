@@ -102,9 +102,9 @@ def test_dead_node_does_not_block_later_jobs() -> None:
 
 def test_roaming_backup_has_no_volume_claim() -> None:
     """A claim would bind the pod to a node. Jobs that compare with earlier runs keep theirs."""
-    found = render_tree(config(**ALL_JOBS, cronjobs={"roam": True, "storage": "3Gi"}), "x", {}, {})
+    tree = render_tree(config(**ALL_JOBS, cronjobs={"roam": True, "storage": "3Gi"}), "x", {}, {})
     backups = {"drkit-databases", "drkit-external-databases", "drkit-everything"}
-    jobs, claims = of_kind(found, "CronJob"), of_kind(found, "PersistentVolumeClaim")
+    jobs, claims = of_kind(tree, "CronJob"), of_kind(tree, "PersistentVolumeClaim")
     assert set(claims) == set(jobs) - backups
     for name, cronjob in jobs.items():
         [state] = [volume for volume in cronjob_pod_spec(cronjob)["volumes"] if volume["name"] == "state"]

@@ -58,20 +58,20 @@ def test_jobs_have_least_privilege() -> None:
 
 
 @pytest.mark.parametrize("component", COMPONENTS)
-@pytest.mark.parametrize("wanted", PROXIES, ids=str)
-def test_exec_and_proxy_access_is_limited_to_database_pods(component: str, wanted: ApiPermission) -> None:
-    found = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), f"drkit-{component}")
-    assert not covers(found, wanted)
+@pytest.mark.parametrize("permission", PROXIES, ids=str)
+def test_exec_and_proxy_access_is_limited_to_database_pods(component: str, permission: ApiPermission) -> None:
+    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), f"drkit-{component}")
+    assert not covers(permissions, permission)
     in_databases = ApiPermission("create", "", "pods/exec", "postgres")
-    assert covers(found, in_databases) is (component in {"databases", "everything", "drills"})
+    assert covers(permissions, in_databases) is (component in {"databases", "everything", "drills"})
 
 
 def test_drill_job_has_all_drill_permissions() -> None:
-    found = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), "drkit-drills")
+    permissions = granted_permissions(render_tree(config(**ALL_JOBS), "x", {}, {}), "drkit-drills")
     for permission in cluster_checks.load_permissions(cluster_checks.DRILLS_RBAC_FILE):
-        assert covers(found, permission), permission
+        assert covers(permissions, permission), permission
     for right in cluster_checks.load_permissions(cluster_checks.DATABASES_RBAC_FILE):
-        assert covers(found, replace(right, namespace="postgres")), right
+        assert covers(permissions, replace(right, namespace="postgres")), right
 
 
 def test_network_policies_deny_ingress_and_limit_egress() -> None:

@@ -40,19 +40,19 @@ def test_pod_configuration_is_valid_and_its_files_are_in_the_secret(overlay: str
         if not path.rpartition("/")[2].startswith("drkit"):
             continue
         (tmp_path / "drkit.yaml").write_text(text)
-        found = load_config(tmp_path / "drkit.yaml")
-        place = path.split("/")[2]
+        config = load_config(tmp_path / "drkit.yaml")
+        directory = path.split("/")[2]
         referenced = {word.removeprefix(f"{SECRETS_DIR}/") for word in text.split() if word.startswith(SECRETS_DIR)}
-        if place.startswith("prune"):
+        if directory.startswith("prune"):
             referenced = {f"{key}.pub" if key == "signing.key" else key for key in referenced}
-        assert referenced <= keys[place]
-        uses_api = place.startswith(("databases", "everything", "drills")) and found.sealing != "together"
-        assert (found.cluster.kubeconfig == "in-cluster") is uses_api
-        assert all(vault.ssh.known_hosts and vault.ssh.key for vault in found.vaults.values())
+        assert referenced <= keys[directory]
+        uses_api = directory.startswith(("databases", "everything", "drills")) and config.sealing != "together"
+        assert (config.cluster.kubeconfig == "in-cluster") is uses_api
+        assert all(vault.ssh.known_hosts and vault.ssh.key for vault in config.vaults.values())
         checked += 1
-        [job] = {scheduled.name for scheduled in configured_jobs(found, tmp_path / "drkit.yaml")}
+        [job] = {scheduled.name for scheduled in configured_jobs(config, tmp_path / "drkit.yaml")}
         assert (
-            find_job(found, tmp_path / "drkit.yaml", job if not place.startswith("everything") else "backup")
+            find_job(config, tmp_path / "drkit.yaml", job if not directory.startswith("everything") else "backup")
             is not None
         )
     assert checked == (5 if overlay == "reference" else 11)

@@ -67,12 +67,12 @@ def test_loaded_configuration_has_a_vault_for_each_share(tmp_path: Path) -> None
     databases = [{"cnpg": "postgres/main-db", "databases": ["a", "b", "c"]}]
     text = json.dumps(config_document(databases=databases, cronjobs={"shares": 8}))
     (tmp_path / "drkit.yaml").write_text(text)
-    found = load_config(tmp_path / "drkit.yaml")
-    assert set(found.vaults) == {"cluster", "databases", "databases-0", "databases-1", "databases-2"}
-    assert found.shares == dict.fromkeys(("databases-0", "databases-1", "databases-2"), "databases")
-    assert found.vaults["databases-2"].url == "ssh://u1@box.example:23/./d-2"
-    assert {job.name for job in configured_jobs(found, tmp_path)} >= {"backup/cluster", "backup/databases", "prune"}
-    assert not [key for key in find_secret_references(found) if "databases-" in key.name]
+    config = load_config(tmp_path / "drkit.yaml")
+    assert set(config.vaults) == {"cluster", "databases", "databases-0", "databases-1", "databases-2"}
+    assert config.shares == dict.fromkeys(("databases-0", "databases-1", "databases-2"), "databases")
+    assert config.vaults["databases-2"].url == "ssh://u1@box.example:23/./d-2"
+    assert {job.name for job in configured_jobs(config, tmp_path)} >= {"backup/cluster", "backup/databases", "prune"}
+    assert not [key for key in find_secret_references(config) if "databases-" in key.name]
 
 
 SEVERAL = [
@@ -93,32 +93,32 @@ SEVERAL = [
 def test_every_written_repository_is_verified_and_pruned(shares: int, behind: tuple[str, ...], tmp_path: Path) -> None:
     file = tmp_path / "drkit.yaml"
     file.write_text(json.dumps(config_document(databases=SEVERAL, cronjobs={"shares": shares})))
-    found = load_config(file)
-    rendered = render_tree(found, "x", {}, {})
+    config = load_config(file)
+    rendered = render_tree(config, "x", {}, {})
     targets: set[tuple[str, str]] = set()
     read = {}
     for path, text in rendered.files.items():
-        place, _, name = path.removeprefix("overlays/x/").partition("/")
+        reference, _, name = path.removeprefix("overlays/x/").partition("/")
         if not name.startswith("drkit") or not path.startswith("overlays/"):
             continue
         document = yaml.safe_load(text)
-        if place.startswith(("databases", "external")) and document.get("sealing") != "together":
+        if reference.startswith(("databases", "external")) and document.get("sealing") != "together":
             targets |= _target_vaults(document).items()
-        elif place.startswith(("prune", "verify")):
-            read[place] = {(name, vault["url"]) for name, vault in document["vaults"].items()}
+        elif reference.startswith(("prune", "verify")):
+            read[reference] = {(name, vault["url"]) for name, vault in document["vaults"].items()}
     assert targets == {(f"databases{suffix}", f"ssh://u1@box.example:23/./d{suffix}") for suffix in behind}
     assert len(read) == 3
     assert all(targets < vaults for vaults in read.values())
-    assert targets < {(name, vault.url) for name, vault in found.vaults.items()}
-    assert {place.name for place in find_secret_references(found) if place.config_path[0] == "vaults"} == {
+    assert targets < {(name, vault.url) for name, vault in config.vaults.items()}
+    assert {reference.name for reference in find_secret_references(config) if reference.config_path[0] == "vaults"} == {
         f"vaults.{name}.{key}" for name in ("cluster", "databases") for key in ("passphrase", "ssh.key")
     }
 
 
 def test_external_databases_are_distributed_too() -> None:
     rendered = render_tree(config(databases=SEVERAL[2:], cronjobs={"shares": 2}), "x", {}, {})
-    place = "overlays/x/external-databases-drkit"
-    found = [yaml.safe_load(rendered.files[f"{place}/drkit-{index}.yaml"]) for index in range(3)]
+    directory = "overlays/x/external-databases-drkit"
+    found = [yaml.safe_load(rendered.files[f"{directory}/drkit-{index}.yaml"]) for index in range(3)]
     assert [[database["name"] for database in document["databases"]] for document in found] == [
         ["billing"],
         ["shop"],

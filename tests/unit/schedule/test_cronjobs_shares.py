@@ -56,14 +56,14 @@ def test_databases_move_only_out_of_oversized_shares(
 
 
 def test_databases_of_unknown_size_are_spread_by_count() -> None:
-    found = assign_shares({f"db{number:03}": 0 for number in range(100)}, 10, {})
-    assert {len(share) for share in found} == {10}
+    shares = assign_shares({f"db{number:03}": 0 for number in range(100)}, 10, {})
+    assert {len(share) for share in shares} == {10}
 
 
 def test_oversized_share_gives_up_its_smallest_databases() -> None:
     """The largest would cost the most to upload again."""
     before = {"a": 0, "b": 0, "c": 0, "d": 1}
-    found = assign_shares({"a": 100, "b": 90, "c": 1, "d": 1}, 2, before)
-    assert found == (("a", "b", "c"), ("d",))
-    found = assign_shares({"a": 100, "b": 100, "c": 100, "d": 1}, 3, dict.fromkeys("abcd", 0))
-    assert found[0] == ("a", "b")
+    shares = assign_shares({"a": 100, "b": 90, "c": 1, "d": 1}, 2, before)
+    assert shares == (("a", "b", "c"), ("d",))
+    shares = assign_shares({"a": 100, "b": 100, "c": 100, "d": 1}, 3, dict.fromkeys("abcd", 0))
+    assert shares[0] == ("a", "b")

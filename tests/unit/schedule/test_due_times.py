@@ -39,7 +39,7 @@ def test_expressions_supported_by_debian_and_kubernetes_are_accepted(text: str) 
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "found 0 fields"),
         ("0 3 * *", "found 4 fields"),
@@ -56,10 +56,10 @@ def test_expressions_supported_by_debian_and_kubernetes_are_accepted(text: str) 
         ("0 3 * * 5-2", "bad day-of-week"),
     ],
 )
-def test_invalid_or_nonportable_expressions_are_rejected(text: str, said: str) -> None:
+def test_invalid_or_nonportable_expressions_are_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError, match="expected") as error:
         validate_cron(text)
-    assert said in str(error.value)
+    assert message in str(error.value)
 
 
 @given(LINES, MOMENTS)

@@ -48,7 +48,7 @@ def test_timed_out_run_is_terminated_and_cleans_up(tmp_path: Path) -> None:
 def test_run_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     ready, shutdown = tmp_path / "ready", threading.Event()
     results: list[JobProcessResult] = []
-    thread = threading.Thread(target=lambda: results.append(_run("deaf", str(ready), shutdown=shutdown, grace=0.3)))
+    thread = threading.Thread(target=lambda: results.append(_run("ignore-sigterm", str(ready), shutdown=shutdown, grace=0.3)))
     thread.start()
     until(ready.exists)
     shutdown.set()
@@ -69,13 +69,13 @@ def test_run_is_interrupted_on_shutdown_and_cleans_up(tmp_path: Path) -> None:
 
 
 def test_oom_killer_prefers_the_job_over_the_scheduler(tmp_path: Path) -> None:
-    ready, go = tmp_path / "ready", tmp_path / "go"
-    thread = threading.Thread(target=_run, args=("wait", str(ready), str(go)))
+    ready, release = tmp_path / "ready", tmp_path / "go"
+    thread = threading.Thread(target=_run, args=("wait", str(ready), str(release)))
     thread.start()
     until(ready.exists)
     (child,) = [pid for pid in descendants(os.getpid()) if str(ready) in command_line(pid)]
     scores = [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (os.getpid(), child)]
-    go.touch()
+    release.touch()
     thread.join(30)
     assert scores[0] < scores[1] == 500
 

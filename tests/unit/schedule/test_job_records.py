@@ -67,7 +67,7 @@ def test_unreachable_vault_is_retried_with_backoff() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "job", "again"),
+    ("status", "job", "retried"),
     [
         (10, JOB, True),
         (11, JOB, True),
@@ -78,11 +78,11 @@ def test_unreachable_vault_is_retried_with_backoff() -> None:
         (10, ScheduledJob(DRILLS, DRILLS, NIGHTLY, 60.0, (), frozenset()), False),
     ],
 )
-def test_only_transient_failures_are_retried(status: int, job: ScheduledJob, again: bool) -> None:
+def test_only_transient_failures_are_retried(status: int, job: ScheduledJob, retried: bool) -> None:
     """Drills are never retried, because they must run only at their scheduled time."""
     state = _after_run(_new_record(), JobOutcome.FAILED, status, job=job)
-    assert (state.retry_at is not None) is again
-    assert job_records.next_start(state) == (MONDAY + 11 * MINUTE if again else MONDAY + DAY)
+    assert (state.retry_at is not None) is retried
+    assert job_records.next_start(state) == (MONDAY + 11 * MINUTE if retried else MONDAY + DAY)
 
 
 def test_transient_flag_of_the_error_decides_on_retry() -> None:
@@ -139,7 +139,7 @@ def test_record_round_trips_through_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("was", "outcome", "change", "now"),
+    ("previous", "outcome", "change", "now"),
     [
         (JobHealth.UNKNOWN, JobOutcome.DONE, JobChange.SUCCESS, JobHealth.OK),
         (JobHealth.OK, JobOutcome.DONE, JobChange.SUCCESS, JobHealth.OK),
@@ -153,12 +153,12 @@ def test_record_round_trips_through_json() -> None:
     ],
 )
 def test_event_reports_previous_and_current_health(
-    was: JobHealth, outcome: JobOutcome, change: JobChange, now: JobHealth
+    previous: JobHealth, outcome: JobOutcome, change: JobChange, now: JobHealth
 ) -> None:
-    before = _new_record().model_copy(update={"health": was})
+    before = _new_record().model_copy(update={"health": previous})
     result = _ended(MONDAY, MONDAY, outcome, 0 if outcome is JobOutcome.DONE else 3)
     event = job_runner.finished_event("shop", JOB, before, result, job_records.mark_finished(before, JOB, result))
-    assert (event.change, event.was, event.now) == (change, was, now)
+    assert (event.change, event.health_before, event.health_after) == (change, previous, now)
     assert event.needs_attention is (change in {JobChange.FAILURE, JobChange.STILL_FAILING})
     assert json.loads(json.dumps(event.as_json()))["due"] == "2026-03-02T03:00:00Z"
 
@@ -174,11 +174,11 @@ def test_missed_runs_are_reported_in_one_event() -> None:
 
 
 def _verified(wrong: list[str]) -> bytes:
-    return json.dumps({"looked_at": [{"what": "p1", "wrong": wrong}, {"what": "p2", "wrong": []}]}).encode()
+    return json.dumps({"checked": [{"subject": "p1", "problems": wrong}, {"subject": "p2", "problems": []}]}).encode()
 
 
 @pytest.mark.parametrize(
-    ("kind", "status", "printed", "said"),
+    ("kind", "status", "printed", "expected"),
     [
         ("verify", 0, _verified([]), "2 checked, all passed"),
         ("verify", 13, _verified(["changed"]), "verification failed: 1 of 2 failed; p1: changed"),
@@ -186,8 +186,8 @@ def _verified(wrong: list[str]) -> bytes:
         (
             "harden",
             3,
-            b'{"patches": [{"object": "a", "state": "kept"}, {"object": "b", "state": "conflict"}]}',
-            "partial failure: 2 patches and files: 1 kept, 1 conflict; b conflict",
+            b'{"patches": [{"object": "a", "state": "unchanged"}, {"object": "b", "state": "conflict"}]}',
+            "partial failure: 2 patches and files: 1 unchanged, 1 conflict; b conflict",
         ),
         ("reap", 0, b'{"reaped": {"new": []}, "failed": {}}', "nothing has expired"),
         (
@@ -204,18 +204,18 @@ def _verified(wrong: list[str]) -> bytes:
             "partial failure: recovery point p, 1 sources; incomplete: database/a",
         ),
         ("backup", 10, b'{"error": {"code": 10, "message": "no answer"}}', "no answer"),
-        ("drills", 22, b'{"suite": "nightly", "outcome": "invalid", "verdicts": [], "unrun": []}', "last words"),
+        ("drills", 22, b'{"suite": "nightly", "outcome": "invalid", "verdicts": [], "not_run": []}', "last words"),
         ("backup", -9, b"", "killed by signal 9: last words"),
         ("backup", 0, b"[" * 100_000, "done"),
         ("backup", 1, b'{"id": ', "unexpected error: last words"),
         ("backup", 10, b'{"error": {"message": "a\\u001b[2Jb\\nc"}}', "a\N{REPLACEMENT CHARACTER}[2Jb c"),
     ],
 )
-def test_any_output_is_summarized_in_one_line(kind: str, status: int, printed: bytes, said: str) -> None:
+def test_any_output_is_summarized_in_one_line(kind: str, status: int, printed: bytes, expected: str) -> None:
     if kind == "drills":
         assert "suite nightly: invalid, 0 drills" in summarize_run(kind, status, printed, "last words")
     else:
-        assert summarize_run(kind, status, printed, "last words") == said
+        assert summarize_run(kind, status, printed, "last words") == expected
 
 
 def test_failed_drill_summary_includes_the_first_reason() -> None:
@@ -224,8 +224,8 @@ def test_failed_drill_summary_includes_the_first_reason() -> None:
         {"scenario": "a", "outcome": "kept", "reasons": []},
         {"scenario": "b", "outcome": "exceeded", "reasons": ["down for 9 s", "and more"]},
     ]
-    unrun = [{"scenario": "c", "why": "not allowed"}]
-    printed = json.dumps({"suite": "nightly", "outcome": "exceeded", "verdicts": verdicts, "unrun": unrun}).encode()
+    not_run = [{"scenario": "c", "reason": "not allowed"}]
+    printed = json.dumps({"suite": "nightly", "outcome": "exceeded", "verdicts": verdicts, "not_run": not_run}).encode()
     line = summarize_run("drills", 20, printed, "")
     assert line.endswith("suite nightly: exceeded, 3 drills; b exceeded: down for 9 s; c not run: not allowed")
 
@@ -239,8 +239,8 @@ def test_show_lists_next_run_and_last_result() -> None:
     """The table uses the schedule's time zone, and JSON uses UTC."""
     berlin = CronSchedule("0 3 * * *", "Europe/Berlin")
     job = ScheduledJob("backup/cluster", BACKUP, berlin, 60.0, ("backup", "cluster"), frozenset())
-    begun = job_records.new_record(berlin, MONDAY - DAY)
-    failed = job_records.mark_finished(begun, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
+    initial = job_records.new_record(berlin, MONDAY - DAY)
+    failed = job_records.mark_finished(initial, job, _ended(MONDAY - timedelta(hours=1), MONDAY, JobOutcome.FAILED, 12))
     other = ScheduledJob("prune", "prune", NIGHTLY, 60.0, ("prune",), frozenset())
     view = ScheduleView("shop", "process 7", (job, other), {job.name: failed}, MONDAY + MINUTE)
     assert view.rows() == [

@@ -33,32 +33,32 @@ def _jobs(directory: Path, text: str) -> dict[str, ScheduledJob]:
 
 
 def test_default_jobs_are_backup_prune_and_verify(tmp_path: Path) -> None:
-    found = _jobs(tmp_path, VAULTS)
-    assert {name: job.times.cron for name, job in found.items()} == {
+    jobs = _jobs(tmp_path, VAULTS)
+    assert {name: job.times.cron for name, job in jobs.items()} == {
         "backup/cluster": "0 3 * * *",
         "backup/databases": "0 */6 * * *",
         "prune": "30 4 * * *",
         "verify": "0 5 * * 1-6",
         "verify-deep": "0 5 * * 0",
     }
-    assert {job.times.zone for job in found.values()} == {"UTC"}
-    assert {job.limit for job in found.values()} == {12 * 3600.0}
+    assert {job.times.zone for job in jobs.values()} == {"UTC"}
+    assert {job.limit for job in jobs.values()} == {12 * 3600.0}
     common = ("--config", str(tmp_path / "drkit.yaml"), "--json")
-    assert found["backup/cluster"].arguments == ("backup", "cluster", *common)
-    assert found["verify-deep"].arguments == ("verify", "--deep", *common)
-    assert found["backup/cluster"].uses == {"cluster"}
-    assert found["prune"].uses == BOTH_VAULTS
+    assert jobs["backup/cluster"].arguments == ("backup", "cluster", *common)
+    assert jobs["verify-deep"].arguments == ("verify", "--deep", *common)
+    assert jobs["backup/cluster"].uses == {"cluster"}
+    assert jobs["prune"].uses == BOTH_VAULTS
 
 
 def test_backup_locks_every_vault_it_writes_to(tmp_path: Path) -> None:
     offsite = "  offsite: {url: three, passphrase: {env: A}}\ncluster: {vaults: [cluster, offsite]}\n"
-    found = _jobs(tmp_path, VAULTS + offsite)
-    assert found["backup/cluster"].uses == {"cluster", "offsite"}
-    assert found["backup/databases"].uses == {"databases"}
+    jobs = _jobs(tmp_path, VAULTS + offsite)
+    assert jobs["backup/cluster"].uses == {"cluster", "offsite"}
+    assert jobs["backup/databases"].uses == {"databases"}
 
 
 def test_times_limits_and_optional_jobs_are_configurable(tmp_path: Path) -> None:
-    more = """\
+    extra = """\
 schedule:
   time_zone: Europe/Berlin
   limit: 6h
@@ -68,10 +68,10 @@ schedule:
   drills: {cron: "0 2 * * 6", suite: weekly}
   rehearsal: {cron: "0 1 1 * *", mode: manifests, limit: 2h}
 """
-    found = _jobs(tmp_path, VAULTS + more)
-    assert set(found) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
-    assert {job.times.zone for job in found.values()} == {"Europe/Berlin"}
-    limits = {name: job.limit / 60 for name, job in found.items()}
+    jobs = _jobs(tmp_path, VAULTS + extra)
+    assert set(jobs) == {"backup/cluster", "backup/databases", "verify", "verify-deep", "drills", "rehearsal"}
+    assert {job.times.zone for job in jobs.values()} == {"Europe/Berlin"}
+    limits = {name: job.limit / 60 for name, job in jobs.items()}
     assert limits == {
         "backup/cluster": 360,
         "backup/databases": 360,
@@ -80,20 +80,20 @@ schedule:
         "drills": 360,
         "rehearsal": 120,
     }
-    assert found["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
-    assert found["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
-    assert found["rehearsal"].arguments == ("lab", "rehearse", "--mode", "manifests", "--json")
-    assert not found["rehearsal"].uses
+    assert jobs["drills"].arguments[:4] == ("drill", "run", "--suite", "weekly")
+    assert jobs["drills"].uses == BOTH_VAULTS | CLUSTER_LOCK
+    assert jobs["rehearsal"].arguments == ("lab", "rehearse", "--mode", "manifests", "--json")
+    assert not jobs["rehearsal"].uses
 
 
 def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
     target = "clusters: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
     template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
-    found = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
+    jobs = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
     command = "restore --to scratch --mode manifests --rehearsal 7200s"
-    assert found["rehearsal"].arguments[:7] == tuple(command.split())
-    assert found["rehearsal"].uses == BOTH_VAULTS
-    assert "reap" in found
+    assert jobs["rehearsal"].arguments[:7] == tuple(command.split())
+    assert jobs["rehearsal"].uses == BOTH_VAULTS
+    assert "reap" in jobs
     with pytest.raises(ConfigurationError, match="etcd is rehearsed in a lab"):
         _jobs(tmp_path, VAULTS + target + template.format("scratch, mode: etcd"))
     for other in ("old", "nowhere"):
@@ -126,17 +126,17 @@ def test_declared_patches_are_reapplied_every_15_minutes(tmp_path: Path) -> None
     ],
 )
 def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: str, is_reaped: bool) -> None:
-    found = _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\n")
-    assert ("reap" in found) is is_reaped
+    jobs = _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\n")
+    assert ("reap" in jobs) is is_reaped
     if is_reaped:
-        assert found["reap"].arguments == ("restore", "--reap", "--config", str(tmp_path / "drkit.yaml"), "--json")
-        assert found["reap"].times.cron == "10 * * * *"
-        assert found["reap"].uses == CLUSTER_LOCK
+        assert jobs["reap"].arguments == ("restore", "--reap", "--config", str(tmp_path / "drkit.yaml"), "--json")
+        assert jobs["reap"].times.cron == "10 * * * *"
+        assert jobs["reap"].uses == CLUSTER_LOCK
     assert "reap" not in _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\nschedule: {{reap: null}}\n")
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "says"),
+    ("text", "position", "message"),
     [
         ("schedule: {verify: 1}\n", "4:12: schedule.verify", "expected"),
         ("schedule: {verify: '0 5 * *'}\n", "4:12: schedule.verify", "found 4 fields"),
@@ -149,11 +149,11 @@ def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: s
         ("schedule: {backups: '0 2 * * 6'}\n", "4:12: schedule.backups", "unknown key"),
     ],
 )
-def test_invalid_schedule_is_reported_with_its_position(tmp_path: Path, text: str, place: str, says: str) -> None:
+def test_invalid_schedule_is_reported_with_its_position(tmp_path: Path, text: str, position: str, message: str) -> None:
     with pytest.raises(ConfigurationError) as error:
         _jobs(tmp_path, VAULTS + text)
-    assert f"drkit.yaml:{place}" in error.value.message
-    assert says in error.value.message
+    assert f"drkit.yaml:{position}" in error.value.message
+    assert message in error.value.message
 
 
 def test_invalid_vault_schedule_is_reported_with_its_position(tmp_path: Path) -> None:

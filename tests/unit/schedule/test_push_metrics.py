@@ -72,7 +72,7 @@ def test_publish_failure_and_recovery_are_logged_once(tmp_path: Path) -> None:
 def test_missed_and_interrupted_runs_publish_no_metrics(tmp_path: Path) -> None:
     """These jobs run again at once, and shutdown must not wait for a gateway."""
     runs = tmp_path / "runs"
-    publish = MetricsPublisher((*PROGRAM, "note", str(runs)), threading.Event(), RecordingLog())
+    publish = MetricsPublisher((*PROGRAM, "count", str(runs)), threading.Event(), RecordingLog())
     publish(event(JobChange.MISSED, outcome=None))
     publish(event(JobChange.FAILURE, outcome=JobOutcome.CRASHED))
     publish(event(JobChange.INTERRUPTED, outcome=JobOutcome.INTERRUPTED))

@@ -13,23 +13,23 @@ from hypothesis import strategies as st
 
 from drkit.common import host_keys
 from drkit.common.config.sections import VaultSsh
-from drkit.vault import borg_command as command
+from drkit.vault import borg_command
 from drkit.vault.borg import narrowest_glob
 
-REPOSITORY = command.Repository("ssh://u1@box:23/./db", VaultSsh(), "borg-1.4", "zstd,1", 60)
+REPOSITORY = borg_command.Repository("ssh://u1@box:23/./db", VaultSsh(), "borg-1.4", "zstd,1", 60)
 NAME = "docfast.20260301T120000Z-abc123.point"
 
 
 def test_every_command_has_the_common_options_and_repository() -> None:
     for argv in (
-        command.create_repository(REPOSITORY),
-        command.list_archives(REPOSITORY),
-        command.list_comments(REPOSITORY, "*"),
-        command.extract(REPOSITORY, NAME),
-        command.delete(REPOSITORY, [NAME]),
-        command.compact(REPOSITORY),
-        command.check(REPOSITORY),
-        command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["true"]),
+        borg_command.create_repository(REPOSITORY),
+        borg_command.list_archives(REPOSITORY),
+        borg_command.list_comments(REPOSITORY, "*"),
+        borg_command.extract(REPOSITORY, NAME),
+        borg_command.delete(REPOSITORY, [NAME]),
+        borg_command.compact(REPOSITORY),
+        borg_command.check(REPOSITORY),
+        borg_command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["true"]),
     ):
         assert {"--log-json", "--lock-wait", "60", "--remote-path", "borg-1.4"} <= set(argv)
         assert any(word.startswith(REPOSITORY.url) for word in argv)
@@ -37,29 +37,29 @@ def test_every_command_has_the_common_options_and_repository() -> None:
 
 def test_braces_are_escaped() -> None:
     """Borg expands placeholders such as ``{now}`` in names and comments."""
-    argv = command.create_archive(REPOSITORY, "a{now}", file_name="f", comment="{hostname} {{x}}", command=["true"])
+    argv = borg_command.create_archive(REPOSITORY, "a{now}", file_name="f", comment="{hostname} {{x}}", command=["true"])
     assert argv[argv.index("--comment") + 1] == "{{hostname}} {{{{x}}}}"
     assert f"{REPOSITORY.url}::a{{{{now}}}}" in argv
-    assert command.delete(REPOSITORY, ["{a}", "{b}"])[-2:] == [f"{REPOSITORY.url}::{{{{a}}}}", "{{b}}"]
+    assert borg_command.delete(REPOSITORY, ["{a}", "{b}"])[-2:] == [f"{REPOSITORY.url}::{{{{a}}}}", "{{b}}"]
 
 
 @given(st.text())
 def test_formatting_reverses_escaping(text: str) -> None:
-    assert command.escape(text).format() == text
+    assert borg_command.escape(text).format() == text
 
 
 def test_content_command_follows_a_double_dash() -> None:
-    argv = command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["run", "--delete"])
+    argv = borg_command.create_archive(REPOSITORY, NAME, file_name="f", comment="", command=["run", "--delete"])
     assert argv[-3:] == ["--", "run", "--delete"]
 
 
 def test_archive_name_with_leading_dash_is_not_an_option() -> None:
-    assert command.extract(REPOSITORY, "-x")[-1] == f"{REPOSITORY.url}::-x"
+    assert borg_command.extract(REPOSITORY, "-x")[-1] == f"{REPOSITORY.url}::-x"
 
 
 def test_passphrase_is_passed_only_by_file_descriptor(tmp_path: Path) -> None:
-    places = command.BorgPaths(tmp_path, tmp_path / "cache")
-    environment = command.environment({"PATH": "/bin"}, command.remote_shell(REPOSITORY.ssh), places, 7)
+    paths = borg_command.BorgPaths(tmp_path, tmp_path / "cache")
+    environment = borg_command.environment({"PATH": "/bin"}, borg_command.remote_shell(REPOSITORY.ssh), paths, 7)
     assert environment["BORG_PASSPHRASE_FD"] == "7"
     assert "BORG_PASSPHRASE" not in environment
     assert environment["BORG_EXIT_CODES"] == "modern"
@@ -70,7 +70,7 @@ def test_passphrase_is_passed_only_by_file_descriptor(tmp_path: Path) -> None:
 
 def _effective_ssh_options(ssh: VaultSsh) -> dict[str, str]:
     """Return the options as OpenSSH parses them."""
-    argv = [*shlex.split(command.remote_shell(ssh)), "-F", "none", "-G", "box"]
+    argv = [*shlex.split(borg_command.remote_shell(ssh)), "-F", "none", "-G", "box"]
     result = subprocess.run(argv, capture_output=True, text=True, check=True, env=dict(os.environ))
     lines = [line.partition(" ")[::2] for line in result.stdout.splitlines()]
     return {key: value for key, value in lines if value}

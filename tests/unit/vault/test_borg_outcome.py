@@ -36,10 +36,10 @@ from drkit.vault.borg_outcome import interpret, read_log, succeeded
     ],
 )
 def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: type[errors.DrkitError]) -> None:
-    found = interpret("databases", "ssh://box/./db", status, "last words")
-    assert type(found) is error
-    assert "vault databases (ssh://box/./db)" in found.message
-    assert "last words" in found.message
+    outcome = interpret("databases", "ssh://box/./db", status, "last words")
+    assert type(outcome) is error
+    assert "vault databases (ssh://box/./db)" in outcome.message
+    assert "last words" in outcome.message
 
 
 @pytest.mark.parametrize(
@@ -99,8 +99,8 @@ def test_secrets_in_borg_output_are_masked() -> None:
 def test_full_local_disk_is_not_a_full_vault() -> None:
     """Pruning the vault would free no space for Borg's cache."""
     stderr = "OSError: [Errno 28] No space left on device: '/var/lib/drkit/drkit/borg/.cache/borg/ab/txn.tmp'"
-    found = interpret("databases", "ssh://box/./db", 2, stderr)
-    assert (type(found), found.message.partition("\n")[0][:27]) == (
+    outcome = interpret("databases", "ssh://box/./db", 2, stderr)
+    assert (type(outcome), outcome.message.partition("\n")[0][:27]) == (
         errors.PreflightFailed,
         "this machine's disk is full",
     )

@@ -145,7 +145,7 @@ def run_patroni() -> int:
         # The kubelet makes the volume group-writable at each start, which PostgreSQL rejects.
         data.chmod(0o700)
     patroni = subprocess.Popen(["patroni", str(SETTINGS / "patroni.yml")])
-    subprocess.Popen([sys.executable, __file__, "keep"])
+    subprocess.Popen([sys.executable, __file__, "sync"])
     signal.signal(signal.SIGTERM, lambda *_: os.kill(patroni.pid, signal.SIGTERM))
     while True:
         pid, status = os.wait()
@@ -183,10 +183,10 @@ def bootstrap() -> int:
     ]
     if initdb.get("source"):  # a clone gets only what it is missing
         role, name = quote_literal(initdb["owner"]), quote_literal(initdb["database"])
-        tests = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
-        steps = [step for step, test in zip(steps, tests, strict=True) if not psql(f"select 1 from {test}")]  # noqa: S608 - quoted
+        lookups = (f"pg_roles where rolname = {role}", f"pg_database where datname = {name}")
+        steps = [step for step, lookup in zip(steps, lookups, strict=True) if not psql(f"select 1 from {lookup}")]  # noqa: S608 - quoted
     return 0 if all(psql(statement, target) is not None for statement, target in steps) else 1
 
 
 if __name__ == "__main__":
-    sys.exit({"run": run_patroni, "keep": sync_forever, "bootstrap": bootstrap, "clone": clone}[sys.argv[1]]())
+    sys.exit({"run": run_patroni, "sync": sync_forever, "bootstrap": bootstrap, "clone": clone}[sys.argv[1]]())

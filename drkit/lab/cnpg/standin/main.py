@@ -76,17 +76,17 @@ class Reconciler:
         integrated = pooler.is_integrated(spec.name, poolers, existing.get(spec.pooler_secret))
         self._create_missing_secrets(spec, existing, integrated=integrated)
         self._apply(cluster_objects.build_shared_objects(spec))
-        before = cluster.get("status", {})
-        state = self._observe(spec, before)
+        previous_status = cluster.get("status", {})
+        state = self._observe(spec, previous_status)
         self._apply_actions(spec, state)
-        after = next_actions.build_status(spec, state, before)
-        after["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
-        if any(before.get(key) != value for key, value in after.items()):
+        status = next_actions.build_status(spec, state, previous_status)
+        status["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
+        if any(previous_status.get(key) != value for key, value in status.items()):
             path = f"{_GROUP}/namespaces/{spec.namespace}/clusters/{spec.name}/status"
-            self._kube.patch(path, {"status": after})
-            primary, ready = after.get("currentPrimary"), after["readyInstances"]
+            self._kube.patch(path, {"status": status})
+            primary, ready = status.get("currentPrimary"), status["readyInstances"]
             self._log_if_changed(
-                f"{spec.name} status", f"{spec.name}: {after['phase']}; primary {primary}, {ready} ready"
+                f"{spec.name} status", f"{spec.name}: {status['phase']}; primary {primary}, {ready} ready"
             )
 
     def _reconcile_pooler(self, resource: Object) -> None:

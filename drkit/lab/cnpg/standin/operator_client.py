@@ -16,9 +16,6 @@ _TIMEOUT_SECONDS = 10.0
 _MERGE = "application/merge-patch+json"
 _APPLY = "application/apply-patch+yaml"
 _JSON = "application/json"
-_NOT_FOUND = 404
-_CONFLICT = 409
-_FIRST_ERROR_STATUS = 400
 FIELD_MANAGER = "cnpg-stand-in"
 
 Object = dict[str, Any]
@@ -51,7 +48,7 @@ class OperatorClient:
         try:
             return self._send("GET", path)
         except OperatorApiError as error:
-            if error.status == _NOT_FOUND:
+            if error.status == http.client.NOT_FOUND:
                 return None
             raise
 
@@ -63,7 +60,7 @@ class OperatorClient:
         try:
             self._send("POST", path, body)
         except OperatorApiError as error:
-            if error.status == _CONFLICT:
+            if error.status == http.client.CONFLICT:
                 return False
             raise
         return True
@@ -73,7 +70,7 @@ class OperatorClient:
         try:
             self._send("PUT", path, body)
         except OperatorApiError as error:
-            if error.status == _CONFLICT:
+            if error.status == http.client.CONFLICT:
                 return False
             raise
         return True
@@ -91,7 +88,7 @@ class OperatorClient:
         try:
             self._send("DELETE", path)
         except OperatorApiError as error:
-            if error.status != _NOT_FOUND:
+            if error.status != http.client.NOT_FOUND:
                 raise
 
     def _send(self, method: str, path: str, body: Object | None = None, content_type: str = _JSON) -> Object:
@@ -113,7 +110,7 @@ class OperatorClient:
                 self._connection.close()
             self._connection = None
             raise OperatorApiError(f"the API server at {self._host}:{self._port} is unreachable: {error!r}") from error
-        if response.status >= _FIRST_ERROR_STATUS:
+        if response.status >= http.client.BAD_REQUEST:
             raise OperatorApiError(
                 f"{method} {path}: {response.status} {content.decode(errors='replace')[:400]}", response.status
             )

@@ -2,7 +2,7 @@
 ARG BASE
 FROM ${BASE}
 USER root
-COPY docfast/ /usr/local/lib/docfast/
+COPY docfast_app.py /usr/local/lib/docfast/
 USER 65534
-ENV PYTHONPATH=/usr/local/lib PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
-CMD ["python3", "-m", "docfast.main"]
+ENV PYTHONUNBUFFERED=1
+CMD ["python3", "/usr/local/lib/docfast/docfast_app.py"]

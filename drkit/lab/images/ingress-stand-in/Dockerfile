@@ -1,4 +1,4 @@
-# The lab's ingress controller: HAProxy, configured from Ingress objects by drkit/lab/workload/ingress.
+# The lab's ingress controller: HAProxy, configured from Ingress objects by drkit/lab/workload/ingress_controller.py.
 ARG BASE
 FROM ${BASE}
 USER root
@@ -6,6 +6,6 @@ RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends haproxy \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /usr/share/doc /usr/share/man
-COPY ingress_standin/ /usr/local/lib/ingress-stand-in/ingress_standin/
-ENV PYTHONPATH=/usr/local/lib/ingress-stand-in PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
-CMD ["python3", "-m", "ingress_standin.main"]
+COPY ingress_controller.py /usr/local/lib/ingress-stand-in/
+ENV PYTHONUNBUFFERED=1
+CMD ["python3", "/usr/local/lib/ingress-stand-in/ingress_controller.py"]

@@ -21,9 +21,6 @@ if TYPE_CHECKING:
 MERGE = "application/merge-patch+json"
 _JSON = "application/json"
 _API_TIMEOUT_SECONDS = 15.0
-_NOT_FOUND = 404
-_CONFLICT = 409
-_FIRST_ERROR_STATUS = 400
 
 _TOKEN_PREFIX = "K10"  # noqa: S105 - not a secret
 _HASH_DIGITS = 64
@@ -31,8 +28,6 @@ _HASH_DIGITS = 64
 _SUPERVISOR_TIMEOUT_SECONDS = 15.0
 _CONNECT_SECONDS = 4.0
 """Short, because a powered-off server never responds and another one may be available."""
-_OK = 200
-_FORBIDDEN = {401, 403}
 
 
 class NodeApiError(Exception):
@@ -65,7 +60,7 @@ class NodeApiClient:
         try:
             return self._json("GET", path)
         except NodeApiError as error:
-            if error.status == _NOT_FOUND:
+            if error.status == http.client.NOT_FOUND:
                 return None
             raise
 
@@ -79,7 +74,7 @@ class NodeApiClient:
         try:
             self._json("POST", path, body)
         except NodeApiError as error:
-            if error.status == _CONFLICT:
+            if error.status == http.client.CONFLICT:
                 return False
             raise
         return True
@@ -116,7 +111,7 @@ class NodeApiClient:
             raise NodeApiError(f"the API server at {self._host}:{self._port} is unreachable: {error}") from error
         finally:
             connection.close()
-        if response.status >= _FIRST_ERROR_STATUS:
+        if response.status >= http.client.BAD_REQUEST:
             raise NodeApiError(
                 f"{method} {path}: {response.status} {content.decode(errors='replace')[:300]}", response.status
             )
@@ -269,9 +264,9 @@ def _exchange(
         raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {error}") from error
     finally:
         connection.close()
-    if response.status == _OK:
+    if response.status == http.client.OK:
         return content
     text = content.decode(errors="replace").strip()
-    if response.status in _FORBIDDEN:
+    if response.status in {http.client.UNAUTHORIZED, http.client.FORBIDDEN}:
         raise SupervisorRejected(text)
     raise SupervisorUnavailable(f"https://{connection.host}:{connection.port}{path}: {response.status} {text}")

@@ -269,11 +269,9 @@ def _add_member(server: DatastoreMember, client: api_clients.SupervisorClient) -
     name = _new_name(server.node)
     if not unstarted:
         log.info(f"Adding member {name}={server.peer_url} to the etcd cluster")
-        peer = members[0].peer
+        endpoint = members[0].peer.replace(f":{components.ETCD_PEER_PORT}", f":{components.ETCD_CLIENT_PORT}")
         try:
-            EtcdctlClient(peer.replace(f":{components.ETCD_PEER_PORT}", f":{components.ETCD_CLIENT_PORT}")).add_learner(
-                name, server.peer_url
-            )
+            EtcdctlClient(endpoint).add_learner(name, server.peer_url)
         except FatalError as error:
             # etcd allows one learner at a time, and none while a member is unhealthy.
             raise JoinDeferred(str(error)) from error
@@ -374,7 +372,7 @@ def _reset(server: DatastoreMember) -> None:
         stored = store.load_bundle(server.password)
         for member in store.members():
             if member.peer != server.peer_url:
-                store.update_peer_url(member.number, server.peer_url)
+                store.update_peer_url(member.id, server.peer_url)
     if stored is not None:
         _replace_bootstrap_files(stored)
     server.issue_certificates()

@@ -31,7 +31,7 @@ FINALIZER = "wrangler.cattle.io/managed-etcd-controller"
 class EtcdPeer:
     """A member of an etcd cluster; ``name`` is empty until it has started for the first time."""
 
-    number: str
+    id: str
     name: str
     peer: str
     learner: bool
@@ -75,14 +75,12 @@ class EtcdctlClient:
             return False
         return True
 
-    def _bundles(self, command_timeout: str = "10s") -> list[tuple[str, str, int]]:
+    def _bundles(self, command_timeout: str = "10s") -> dict[str, str]:
         response = json.loads(
             self._etcdctl("get", bootstrap.PREFIX, "--prefix", "--write-out=json", command_timeout=command_timeout)
         )
-        return [
-            (_decode_base64(entry["key"]), _decode_base64(entry.get("value", "")), entry["mod_revision"])
-            for entry in response.get("kvs", [])
-        ]
+        entries = response.get("kvs", [])
+        return {_decode_base64(entry["key"]): _decode_base64(entry.get("value", "")) for entry in entries}
 
     def load_bundle(self, password: str) -> bootstrap.Bundle | None:
         """Return the decrypted bootstrap data, or None if the datastore has none.
@@ -90,7 +88,7 @@ class EtcdctlClient:
         Raises:
             FatalError: the token is wrong, or the datastore is unreachable.
         """
-        bundles = {key: value for key, value, _ in self._bundles()}
+        bundles = self._bundles()
         key = bootstrap.select_key(list(bundles), password)
         return None if key is None else bootstrap.load(bootstrap.decrypt(password, bundles[key]))
 
@@ -151,7 +149,7 @@ def promote_learners(store: EtcdctlClient) -> None:
     """Promote every learner that has started."""
     for member in store.members():
         if member.learner and member.name:
-            store.promote(member.number)
+            store.promote(member.id)
             log.info(f"Promoted learner {member.name}")
 
 
@@ -169,7 +167,7 @@ def reconcile_finalizer(kube: NodeApiClient, store: EtcdctlClient, metadata: dic
         for member in store.members():
             if member.name == metadata.get("annotations", {}).get(MEMBER_ANNOTATION):
                 log.info(f"Removing etcd member {member.name} from cluster")
-                store.remove(member.number)
+                store.remove(member.id)
         finalizers = [name for name in finalizers if name != FINALIZER]
     else:
         return

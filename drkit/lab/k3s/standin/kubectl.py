@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def become(arguments: Sequence[str]) -> NoReturn:
+def exec_kubectl(arguments: Sequence[str]) -> NoReturn:
     """Replace this process with kubectl."""
     environment = {"KUBECONFIG": str(paths.KUBECONFIG), **os.environ}
     os.execve(paths.program("kubectl"), ["kubectl", *arguments], environment)  # noqa: S606 - it replaces this program

@@ -106,12 +106,8 @@ def notify_systemd(state: str) -> None:
 
 
 def interrupt_on_sigterm() -> None:
-    """Turn SIGTERM into an exception, so that the components are stopped in order."""
-
-    def interrupt(_signal: int, _frame: object) -> None:
-        raise KeyboardInterrupt
-
-    signal.signal(signal.SIGTERM, interrupt)
+    """Turn SIGTERM into ``KeyboardInterrupt``, so that the components are stopped in order."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 def run(argv: Sequence[str], stdin: str | None = None, seconds: float = 120.0) -> str:

@@ -175,10 +175,8 @@ def format_table(snapshots: Sequence[SavedSnapshot]) -> str:
     """Format snapshots like ``k3s etcd-snapshot ls``."""
     rows = [("Name", "Location", "Size", "Created")]
     for snapshot in snapshots:
-        created = datetime.fromtimestamp(snapshot.created).astimezone().strftime("%Y-%m-%dT%H:%M:%S%z")
-        rows.append(
-            (snapshot.name, f"file://{snapshot.location}", str(snapshot.size), f"{created[:-2]}:{created[-2:]}")
-        )
+        created = datetime.fromtimestamp(snapshot.created).astimezone().isoformat()
+        rows.append((snapshot.name, f"file://{snapshot.location}", str(snapshot.size), created))
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     return "\n".join(
         " ".join([*(cell.ljust(width) for cell, width in zip(row, widths, strict=False)), row[3]]) for row in rows

@@ -10,7 +10,7 @@ import secrets
 import ssl
 import threading
 import time
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
@@ -124,13 +124,7 @@ def _members(request: SupervisorRequest) -> bytes:
     if request.context.store is None:
         raise SupervisorHttpError(404, "this server has no etcd")
     request.context.joining.record()
-    members = request.context.store.members()
-    return json.dumps(
-        [
-            {"number": member.number, "name": member.name, "peer": member.peer, "learner": member.learner}
-            for member in members
-        ]
-    ).encode()
+    return json.dumps([asdict(member) for member in request.context.store.members()]).encode()
 
 
 def _snapshot(request: SupervisorRequest) -> bytes:
@@ -142,7 +136,7 @@ def _snapshot(request: SupervisorRequest) -> bytes:
     try:
         return snapshots.save(settings, agent.detect_node(settings).name, options["name"]).name.encode()
     except (FatalError, OSError) as error:
-        # k3s keeps the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
+        # k3s hides the reason from the client: pkg/util/apierrors.go, SendErrorWithID.
         reference = f"etcd-snapshot error ID {secrets.randbelow(99999):05d}"
         log.error(f"{reference}: {error}")
         raise SupervisorHttpError(500, reference) from error
@@ -240,9 +234,8 @@ def serve(cluster: SupervisorContext) -> None:
             size = min(int(self.headers.get("Content-Length") or 0), _MAX_REQUEST_BYTES)
             headers = {name.lower(): value for name, value in self.headers.items()}
             request = SupervisorRequest(cluster, headers, self.rfile.read(size))
-            status, content = 200, b""
             try:
-                content = respond(self.path, request, pki.PASSWD.read_text())
+                status, content = 200, respond(self.path, request, pki.PASSWD.read_text())
             except SupervisorHttpError as refusal:
                 status, content = refusal.status, str(refusal).encode()
             except Exception as error:  # noqa: BLE001 - one failed request must not stop the server

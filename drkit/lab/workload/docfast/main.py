@@ -1,5 +1,7 @@
 """The lab's sample application, which stores documents in PostgreSQL through PgBouncer.
 
+This file runs on its own in the lab's pods, so it must not import drkit.
+
 - ``GET /health`` queries the database.
 - ``POST /documents`` stores the body under the header ``Key`` and returns 201 after the commit.
 - ``GET /documents/<key>`` returns a document.

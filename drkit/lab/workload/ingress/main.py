@@ -1,6 +1,7 @@
 """An ingress controller that generates HAProxy's configuration from Ingress objects.
 
-It supports hosts, ``Prefix`` and ``Exact`` paths, Service ports by number or name, and TLS Secrets.
+It supports hosts, ``Prefix`` and ``Exact`` paths, Service ports by number or name, and TLS Secrets. This file runs on
+its own in the lab's pods, so it must not import drkit.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def server(cluster: Cluster) -> Node:
 
 
 @pytest.fixture(scope="package")
-def talking(server: Node) -> Node:
+def server_with_pods(server: Node) -> Node:
     """Start a pod and a Service for every node, and return the server."""
     for name in ("srv1", "w1", "w2"):
         server.apply(*pod(f"on-{name}", name))

@@ -37,7 +37,7 @@ def test_server_does_not_start_with_a_wrong_token(server: Node) -> None:
         server.stop()
         server.write(CONFIG, settings)
         server.start()
-        until(lambda: "srv1" in server.ready_nodes(), what="the server's return")
+        until(lambda: "srv1" in server.ready_nodes(), what="the server to restart")
 
 
 def test_files_newer_than_the_datastore_stop_the_server(server: Node) -> None:
@@ -52,5 +52,5 @@ def test_files_newer_than_the_datastore_stop_the_server(server: Node) -> None:
     server.stop()
     server.sh(f"rm {path}")
     server.start()
-    until(lambda: "srv1" in server.ready_nodes(), what="the server's return")
+    until(lambda: "srv1" in server.ready_nodes(), what="the server to restart")
     server.sh(f"cmp {path} /var/tmp/kept")

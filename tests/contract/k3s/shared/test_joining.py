@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 
 
 @pytest.fixture(scope="module")
-def pair(machines: Machines) -> Iterator[list[Node]]:
+def spare_nodes(machines: Machines) -> Iterator[list[Node]]:
     """Boot two machines that belong to no cluster."""
     nodes = machines.add("outside-1", "outside-2")
     yield nodes
@@ -38,17 +38,17 @@ def pair(machines: Machines) -> Iterator[list[Node]]:
     ids=["another-ca", "another-password"],
 )
 def test_agent_cannot_join_with_a_wrong_token(
-    server: Node, pair: list[Node], number: int, token: str, reason: str
+    server: Node, spare_nodes: list[Node], number: int, token: str, reason: str
 ) -> None:
-    stranger = pair[number]
-    stranger.join(server, token, node_name="stranger")
-    until(lambda: re.search(reason, stranger.log("k3s-agent")), what="the refusal")
-    assert not server.kubectl("get", "node/stranger").good
-    stranger.stop("k3s-agent")
+    joining_node = spare_nodes[number]
+    joining_node.join(server, token, node_name="stranger")
+    until(lambda: re.search(reason, joining_node.log("k3s-agent")), what="the refusal")
+    assert not server.kubectl("get", "node/stranger").succeeded
+    joining_node.stop("k3s-agent")
 
 
-def test_node_name_is_protected_until_its_password_secret_is_deleted(server: Node, pair: list[Node]) -> None:
-    original, impostor = pair
+def test_node_name_is_protected_until_its_password_secret_is_deleted(server: Node, spare_nodes: list[Node]) -> None:
+    original, impostor = spare_nodes
     original.join(server, SECRET, node_name="w3")
     try:
         until(lambda: "w3" in server.ready_nodes(), what="the node itself")
@@ -69,5 +69,5 @@ def test_node_name_is_protected_until_its_password_secret_is_deleted(server: Nod
 def address_of(server: Node, name: str) -> str:
     """Return a node's internal IP, or an empty string if the node does not exist."""
     jsonpath = '--output=jsonpath={.status.addresses[?(@.type=="InternalIP")].address}'
-    found = server.kubectl("get", f"node/{name}", jsonpath)
-    return found.output if found.good else ""
+    result = server.kubectl("get", f"node/{name}", jsonpath)
+    return result.output if result.succeeded else ""

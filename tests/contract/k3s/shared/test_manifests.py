@@ -31,8 +31,8 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
         )
 
     def has_value(value: str) -> bool:
-        found = server.kubectl("get", "configmap/from-file", "--output=jsonpath={.data.key}")
-        return found.good and found.output == value
+        result = server.kubectl("get", "configmap/from-file", "--output=jsonpath={.data.key}")
+        return result.succeeded and result.output == value
 
     directory = "/var/lib/rancher/k3s/server/manifests"
     server.write(f"{directory}/elsewhere/skipped.yaml.skip", "")
@@ -41,7 +41,7 @@ def test_manifests_are_deployed_unless_skipped(server: Node) -> None:
     until(lambda: has_value("one"), what="the deployed manifest")
     server.write(f"{directory}/sub/from-file.yaml", manifest("two"))
     until(lambda: has_value("two"), what="the changed manifest")
-    assert not server.kubectl("get", "configmap/skipped").good
+    assert not server.kubectl("get", "configmap/skipped").succeeded
     assert server.get("addons.k3s.cattle.io", "--namespace=kube-system", "from-file")["spec"]["checksum"]
 
 
@@ -55,7 +55,7 @@ def test_restart_reverts_changes_to_packaged_objects(server: Node) -> None:
     packaged = period()
     probe = {"name": "coredns", "readinessProbe": {"periodSeconds": 7}}
     change = json.dumps({"spec": {"template": {"spec": {"containers": [probe]}}}})
-    assert server.kubectl("patch", "deployment/coredns", "--namespace=kube-system", f"--patch={change}").good
+    assert server.kubectl("patch", "deployment/coredns", "--namespace=kube-system", f"--patch={change}").succeeded
     assert period() == "7" != packaged
     server.run("systemctl", "restart", "k3s")
     until(lambda: period() == packaged, what="CoreDNS as packaged")

@@ -28,7 +28,7 @@ def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
     assert addresses["InternalIP"] == server.address
 
 
-@pytest.mark.skipif(REAL, reason="the real k3s is no stand-in")
+@pytest.mark.skipif(REAL, reason="applies only to the k3s stand-in")
 def test_stand_in_identifies_itself_in_version_and_log(server: Node) -> None:
     version, log = server.ok("k3s", "--version"), server.log()
     assert "drkit's stand-in for k3s, not k3s itself" in version

@@ -32,9 +32,9 @@ def test_pruning_keeps_the_newest_of_one_prefix(server: Node) -> None:
     """Pruning one prefix leaves the snapshots of others alone."""
     server.save_snapshot("--name", "other")
     for _ in range(3):
-        taken = server.sh(f"ls {SNAPSHOTS}")
+        listing = server.sh(f"ls {SNAPSHOTS}")
         server.save_snapshot("--name", "mine")
-        assert server.sh(f"ls {SNAPSHOTS}") != taken or server.sh("sleep 1") == ""
+        assert server.sh(f"ls {SNAPSHOTS}") != listing or server.sh("sleep 1") == ""
     newest = server.sh(f"ls {SNAPSHOTS} | grep ^mine- | tail -n 1")
     server.ok("k3s", "etcd-snapshot", "prune", "--name", "mine", "--etcd-snapshot-retention", "1")
     remaining = server.sh(f"ls {SNAPSHOTS}").split()
@@ -49,7 +49,7 @@ def test_schedule_prunes_only_scheduled_snapshots(server: Node) -> None:
         return [name for name in server.sh(f"ls {SNAPSHOTS}").split() if name.startswith("etcd-snapshot-srv1-")]
 
     until(lambda: OLD_SNAPSHOTS[0] not in scheduled(), what="a scheduled snapshot in place of the oldest")
-    until(lambda: len(scheduled()) == 2, what="no more than two")
+    until(lambda: len(scheduled()) == 2, what="the snapshots to be pruned to two")
     assert "by-hand-" in server.sh(f"ls {SNAPSHOTS}")
 
 

@@ -26,7 +26,7 @@ APP = "Deployment/docfast"
 
 
 def _observed_events(drill: RecordBuilder) -> list[tuple[str, str, float]]:
-    return [(event.what, event.who, event.after) for event in judge_record(drill.entries()).happened]
+    return [(event.kind, event.subject, event.after) for event in judge_record(drill.entries()).recoveries]
 
 
 def test_promotion_is_reported_with_time_since_fault() -> None:
@@ -43,13 +43,13 @@ def test_missing_expected_promotion_fails_drill(after: float | None) -> None:
     if after is not None:
         drill.promotion(-2.0, after)
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.happened) == (EXCEEDED, ())
+    assert (verdict.outcome, verdict.recoveries) == (EXCEEDED, ())
     assert has_reason(verdict, "a promotion was expected, but none was observed")
 
 
-@pytest.mark.parametrize("more", [{"from": "main-db-1", "to": "main-db-1"}, {"from": "main-db-1", "to": ""}])
-def test_unchanged_or_removed_primary_is_not_a_promotion(more: dict[str, str]) -> None:
-    assert not _observed_events(page_drill().event(5.0, NEW_PRIMARY, "postgres/main-db", **more))
+@pytest.mark.parametrize("details", [{"from": "main-db-1", "to": "main-db-1"}, {"from": "main-db-1", "to": ""}])
+def test_unchanged_or_removed_primary_is_not_a_promotion(details: dict[str, str]) -> None:
+    assert not _observed_events(page_drill().event(5.0, NEW_PRIMARY, "postgres/main-db", **details))
 
 
 def _add_replacement_pod(
@@ -72,12 +72,12 @@ def test_replacement_pod_on_another_node_counts_as_rescheduled() -> None:
 @pytest.mark.parametrize(
     ("node", "owner", "created"),
     [(WORKER, APP, 3.0), (OTHER, "Deployment/other", 3.0), (OTHER, APP, -5.0)],
-    ids=["on the same node", "of another workload", "there before"],
+    ids=["on the same node", "of another workload", "created before the fault"],
 )
 def test_unrelated_ready_pod_does_not_count_as_rescheduled(node: str, owner: str, created: float) -> None:
     drill = _add_replacement_pod(page_drill(), node=node, owner=owner, created=created).expecting(RESCHEDULED)
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.happened) == (EXCEEDED, ())
+    assert (verdict.outcome, verdict.recoveries) == (EXCEEDED, ())
     assert has_reason(verdict, "no replacement pod became ready")
 
 
@@ -153,7 +153,7 @@ def test_watch_error_is_noted_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ended", "outcome", "said"),
+    ("ended", "outcome", "message"),
     [
         ({"status": "0", "message": "20261122T024512Z-abc"}, KEPT, ""),
         ({"status": "3", "message": "database/shop: gone"}, EXCEEDED, "failed with exit code 3: database/shop: gone"),
@@ -161,8 +161,8 @@ def test_watch_error_is_noted_once() -> None:
         (None, INVALID, "concurrent backup was not recorded"),
     ],
 )
-def test_concurrent_backup_must_succeed(ended: dict[str, str] | None, outcome: str, said: str) -> None:
+def test_concurrent_backup_must_succeed(ended: dict[str, str] | None, outcome: str, message: str) -> None:
     drill = replace(page_drill(), during=BACKUP)
     verdict = judge_record((drill.event(30.0, BACKUP_ENDED, BACKUP, **ended) if ended else drill).entries())
     assert verdict.outcome == outcome
-    assert not said or has_reason(verdict, said)
+    assert not message or has_reason(verdict, message)

@@ -58,7 +58,7 @@ def test_newer_format_is_rejected_with_drkit_version(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         (b"", "it has no begin"),
         (b"\x00\xff\n", "it has no begin"),
@@ -67,10 +67,10 @@ def test_newer_format_is_rejected_with_drkit_version(tmp_path: Path) -> None:
         (b'{"entry":"end","at":1.0,"outcome":"done"}\n', "it has no begin"),
     ],
 )
-def test_file_without_begin_entry_is_rejected(tmp_path: Path, text: bytes, says: str) -> None:
+def test_file_without_begin_entry_is_rejected(tmp_path: Path, text: bytes, message: str) -> None:
     path = tmp_path / "record.jsonl"
     path.write_bytes(text)
-    with pytest.raises(UsageError, match=says) as raised:
+    with pytest.raises(UsageError, match=message) as raised:
         judge_file(path)
     assert "drkit drill run" in raised.value.hint
 

@@ -90,7 +90,7 @@ def test_unacknowledged_rows_may_be_missing_or_present() -> None:
     stored = ranges(sorted({*drill.acknowledged(WRITE), 33}))
     drill.rows = [InstanceRows(43.0, WRITE, FIRST, "primary", stored)]
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.notes, verdict.ledgers[0].unknown_done) == (KEPT, (), 1)
+    assert (verdict.outcome, verdict.notes, verdict.ledgers[0].unknown_committed) == (KEPT, (), 1)
 
 
 def test_stored_rows_of_failed_writes_are_noted() -> None:
@@ -101,7 +101,7 @@ def test_stored_rows_of_failed_writes_are_noted() -> None:
         KEPT,
         ("2 writes of write committed despite an error",),
     )
-    assert verdict.ledgers[0].strangers == 0
+    assert verdict.ledgers[0].unexpected == 0
 
 
 def test_duplicate_rows_are_noted() -> None:
@@ -122,7 +122,7 @@ def test_unexpected_rows_are_counted_without_expanding_ranges() -> None:
         InstanceRows(43.0, WRITE, FIRST, "primary", ((0, 83), (1000, 10**15))),
         InstanceRows(43.0, WRITE, SECOND, "replica", ((0, 83), (1000, 1001))),
     ]
-    assert judge_record(drill.entries()).ledgers[0].strangers == 10**15 - 999
+    assert judge_record(drill.entries()).ledgers[0].unexpected == 10**15 - 999
 
 
 def test_unreachable_instance_invalidates_run_only_if_durability_is_required() -> None:

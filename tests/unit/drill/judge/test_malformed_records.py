@@ -64,9 +64,9 @@ def field_locations() -> list[tuple[int, tuple[str | int, ...]]]:
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], max_examples=150)
 @given(st.sampled_from(field_locations()), st.sampled_from(HOSTILE_VALUES))
 def test_any_field_value_gives_safe_report_or_usage_error(
-    tmp_path: Path, place: tuple[int, tuple[str | int, ...]], value: object
+    tmp_path: Path, location: tuple[int, tuple[str | int, ...]], value: object
 ) -> None:
-    entries, (number, keys) = record_lines(), place
+    entries, (number, keys) = record_lines(), location
     parent: Any = entries[number]
     for key in keys[:-1]:
         parent = parent[key]
@@ -96,7 +96,7 @@ def test_any_field_value_gives_safe_report_or_usage_error(
         b'{"entry":["begin"]}',
         b'{"entry":"rows","at":1.0,"probe":"w","instance":"i","role":"primary","ranges":7}',
     ],
-    ids=["deep", "a deep begin", "digits", "long", "no kind", "no ranges"],
+    ids=["deep", "deeply nested begin entry", "digits", "long", "no kind", "no ranges"],
 )
 def test_unparsable_line_is_skipped(tmp_path: Path, line: bytes) -> None:
     assert from_line(line) is None
@@ -125,7 +125,7 @@ def test_unknown_requirement_is_rejected(tmp_path: Path) -> None:
         lambda entry: replace(entry, sent=entry.due - 0.1),
         lambda entry: replace(entry, due=entry.due - 0.2, sent=entry.sent - 0.2),
     ],
-    ids=["answered before it left", "left before it was due", "off its beat"],
+    ids=["answered before sent", "sent before due", "off schedule"],
 )
 def test_impossible_request_times_invalidate_run(change: Any) -> None:
     entries = edit_requests(

@@ -50,7 +50,7 @@ def test_outage_is_attributed_to_cluster_if_it_reacted_last() -> None:
 
 
 @pytest.mark.parametrize(
-    ("what", "who", "more"),
+    ("kind", "subject", "details"),
     [
         (NODE_NOT_READY, WORKER, {}),
         (NODE_TAINTED, WORKER, {"taint": "node.kubernetes.io/unreachable:NoExecute"}),
@@ -58,20 +58,20 @@ def test_outage_is_attributed_to_cluster_if_it_reacted_last() -> None:
         (POD_DELETED, "docfast/docfast-1", {"node": WORKER}),
     ],
 )
-def test_node_and_pod_events_mark_detection(what: str, who: str, more: dict[str, str]) -> None:
-    drill = page_drill().event(4.0, what, who, **more).event(5.0, ENDPOINT_REMOVED, SERVICE)
+def test_node_and_pod_events_mark_detection(kind: str, subject: str, details: dict[str, str]) -> None:
+    drill = page_drill().event(4.0, kind, subject, **details).event(5.0, ENDPOINT_REMOVED, SERVICE)
     assert _parts(drill, HTTP)[:2] == [(DETECTION, 4.0), (ENDPOINTS, 1.0)]
 
 
 @pytest.mark.parametrize(
-    ("what", "who", "more"),
+    ("what", "who", "extra"),
     [
         (NODE_TAINTED, WORKER, {"taint": "node.kubernetes.io/unschedulable:NoSchedule"}),
         (POD_NOT_READY, "docfast/docfast-1", {"node": "k3s-w2"}),
     ],
 )
-def test_unrelated_events_do_not_mark_detection(what: str, who: str, more: dict[str, str]) -> None:
-    drill = page_drill().event(4.0, what, who, **more).event(5.0, ENDPOINT_REMOVED, SERVICE)
+def test_unrelated_events_do_not_mark_detection(what: str, who: str, extra: dict[str, str]) -> None:
+    drill = page_drill().event(4.0, what, who, **extra).event(5.0, ENDPOINT_REMOVED, SERVICE)
     assert _parts(drill, HTTP) == [(OTHER, 5.0), (RECONNECTION, 5.0)]
 
 
@@ -88,13 +88,13 @@ def test_endpoint_change_after_promotion_is_a_separate_part() -> None:
 
 
 @pytest.mark.parametrize(
-    ("done", "expected"),
+    ("finished", "expected"),
     [(10.9, [(DETECTION, 3.0), (PROMOTION, 7.0)]), (11.1, [(OTHER, 10.0)])],
 )
-def test_promotion_may_be_observed_shortly_after_recovery(done: float, expected: list[tuple[str, float]]) -> None:
+def test_promotion_may_be_observed_shortly_after_recovery(finished: float, expected: list[tuple[str, float]]) -> None:
     """A new primary accepts writes before the cluster's status names it."""
     drill = page_drill()
-    drill.promotion(3.0, done)
+    drill.promotion(3.0, finished)
     assert _parts(drill, SQL_WRITE) == expected
 
 
@@ -125,7 +125,7 @@ def test_outage_ended_by_revert_is_not_attributed_to_failover() -> None:
     drill = page_drill().event(4.0, NODE_NOT_READY, WORKER).event(4.2, ENDPOINT_REMOVED, SERVICE)  # revert at 19.5 s
     outage = _outage(drill, KUBE_API, end=22.0)
     assert [(part.name, part.seconds) for part in outage.parts] == [(OTHER, 19.5), (RECONNECTION, 2.5)]
-    assert outage.parts[0].why == "no failover before the fault was reverted"
+    assert outage.parts[0].evidence == "no failover before the fault was reverted"
 
 
 def test_revert_of_instant_fault_does_not_explain_recovery() -> None:
@@ -162,4 +162,4 @@ def test_unfinished_outage_has_no_reconnection_part() -> None:
 
 def test_part_cites_its_event_and_timestamp() -> None:
     drill = page_drill().event(5.0, TARGET_UNHEALTHY, f"{WORKER}:443", stamp="2026-11-22T02:45:16Z")
-    assert _outage(drill, HTTP).parts[0].why == "target-unhealthy: k3s-w1:443, stamped 2026-11-22T02:45:16Z"
+    assert _outage(drill, HTTP).parts[0].evidence == "target-unhealthy: k3s-w1:443, stamped 2026-11-22T02:45:16Z"

@@ -54,7 +54,7 @@ def test_commits_that_wait_for_a_dead_standby_are_named() -> None:
     drill = add_wait(node_lost().promotion(17, 20), 21, 60)
     parts = explain(drill, SQL_WRITE, error=NO_SLOTS, since=40)
     assert seconds(parts) == [(DETECTION, 17), (PROMOTION, 3), (RECONNECTION, 1), (REPLICATION, 39), (RECONNECTION, 1)]
-    assert all(text in parts[3].why for text in ("main-db-2", "SyncRep", "53300"))
+    assert all(text in parts[3].evidence for text in ("main-db-2", "SyncRep", "53300"))
 
 
 @pytest.mark.parametrize("error", ["timeout", NO_SLOTS])
@@ -63,7 +63,7 @@ def test_without_wait_events_the_same_failover_is_not_explained(workload: str, e
     """Neither an unrelated pod, nor a pooler pod beside one that survived, nor 41 s of reconnecting explains it."""
     parts = explain(node_lost(workload).promotion(17, 20), SQL_WRITE, error=error, since=21)
     assert seconds(parts) == [(DETECTION, 17), (PROMOTION, 3), (OTHER, 41)]
-    assert error in parts[-1].why
+    assert error in parts[-1].evidence
 
 
 @pytest.mark.parametrize("kind", [HTTP, TCP, SQL_READ, SQL_WRITE, DNS, KUBE_API])
@@ -113,7 +113,7 @@ def test_another_wait_event_is_quoted() -> None:
         55, record.ENDPOINT_REMOVED, "postgres/main-db-rw"
     )
     (part,) = explain(drill, SQL_WRITE)
-    assert (part.name, "Lock:relation" in part.why) == (OTHER, True)
+    assert (part.name, "Lock:relation" in part.evidence) == (OTHER, True)
 
 
 def test_only_the_removal_of_an_endpoint_that_was_hit_ends_an_outage() -> None:

@@ -88,9 +88,9 @@ def test_outages_do_not_overlap_and_cover_every_failure(run: str, needed: int) -
     detected = find_outages(_requests(run), pace(needed))
     assert sum(outage.failed for outage in detected) == sum(symbol != "." for symbol in run)
     assert all(outage.failed + outage.flapped == outage.sent for outage in detected)
-    for one, other in pairwise(detected):
-        assert one.first_success is not None
-        assert one.first_success < other.first_failure
+    for earlier, later in pairwise(detected):
+        assert earlier.first_success is not None
+        assert earlier.first_success < later.first_failure
 
 
 @given(_RUNS, st.integers(1, 5), st.data())
@@ -98,10 +98,10 @@ def test_replacing_failure_with_success_never_lengthens_longest_outage(
     run: str, needed: int, data: st.DataObject
 ) -> None:
     index = data.draw(st.integers(0, len(run) - 1))
-    better = run[:index] + "." + run[index + 1 :]
+    improved = run[:index] + "." + run[index + 1 :]
     before, after = (
         max((outage.seconds for outage in find_outages(_requests(variant), pace(needed))), default=0.0)
-        for variant in (run, better)
+        for variant in (run, improved)
     )
     assert after <= before
 
@@ -120,11 +120,11 @@ def test_extra_success_never_lengthens_longest_outage(run: str, needed: int, dat
 
 @given(_RUNS, st.integers(1, 5))
 def test_requiring_more_successes_never_shortens_longest_outage(run: str, needed: int) -> None:
-    lax, strict = (
+    lenient, strict = (
         max((outage.seconds for outage in find_outages(_requests(run), pace(number))), default=0.0)
         for number in (needed, needed + 1)
     )
-    assert lax <= strict
+    assert lenient <= strict
 
 
 def test_requests_skipped_by_slow_session_are_not_an_outage() -> None:
@@ -138,7 +138,7 @@ def test_session_timeouts_widen_error_margin() -> None:
     (outage,) = find_outages(requests, pace(3), skipped)
     assert (outage.first_failure, outage.last_failure, outage.first_success) == (0.5, 2.5, 4.5)
     assert (outage.seconds, outage.error, outage.failed, outage.sent) == (4.0, 4 * EVERY, 2, 2)
-    assert outage.observed_seconds == 2.5, "until its last question that failed was to be asked again"
+    assert outage.observed_seconds == 2.5, "until the request after the last failure was due"
 
 
 def test_hang_lasts_until_first_response() -> None:
@@ -205,7 +205,7 @@ def test_outage_lists_most_frequent_errors() -> None:
         request._replace(error=error)
         for request, error in zip(_requests("xxxxxx..."), [*errors, "", "", ""], strict=True)
     ]
-    assert find_outages(sent, pace(3))[0].said == "timeout (3), refused (2)"
+    assert find_outages(sent, pace(3))[0].top_errors == "timeout (3), refused (2)"
 
 
 def test_skipped_requests_before_outage_widen_error_margin() -> None:
@@ -219,6 +219,6 @@ def test_skipped_requests_affect_only_the_error_margin(run: str, needed: int) ->
     requests, skipped = _session(run, 0.1)
     plain, detected = find_outages(requests, pace(needed)), find_outages(requests, pace(needed), skipped)
     assert plain == [
-        replace(after, error=before.error, hidden=0.0) for before, after in zip(plain, detected, strict=True)
+        replace(after, error=before.error, unobserved=0.0) for before, after in zip(plain, detected, strict=True)
     ]
     assert all(before.error <= after.error for before, after in zip(plain, detected, strict=True))

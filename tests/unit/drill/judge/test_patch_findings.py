@@ -15,7 +15,7 @@ LOST = "Deployment kube-system/coredns (spec.replicas)"
 
 
 @pytest.mark.parametrize(
-    ("more", "outcome", "said"),
+    ("details", "outcome", "message"),
     [
         ({"declared": "2", "before": "2"}, KEPT, ""),
         ({"declared": "2", "before": "2", "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
@@ -23,11 +23,11 @@ LOST = "Deployment kube-system/coredns (spec.replicas)"
         ({"declared": "two"}, KEPT, ""),
     ],
 )
-def test_lost_patch_fails_drill_and_failed_check_invalidates_it(more: dict[str, str], outcome: str, said: str) -> None:
-    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", **more)
+def test_lost_patch_fails_drill_and_failed_check_invalidates_it(details: dict[str, str], outcome: str, message: str) -> None:
+    drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", **details)
     verdict = judge_record(drill.entries())
     assert verdict.outcome == outcome
-    assert not said or has_reason(verdict, said)
+    assert not message or has_reason(verdict, message)
     (requirement,) = (
         requirement for requirement in wording.list_requirements(verdict) if requirement.name == PATCHES_KEPT
     )
@@ -42,7 +42,7 @@ def test_missing_patch_check_invalidates_run() -> None:
 
 
 def test_previously_missing_or_undeclared_patches_are_noted() -> None:
-    some = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="3", before="1")
-    assert has_note(judge_record(some.entries()), "2 of 3 declared patches were missing before the drill")
+    partial = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="3", before="1")
+    assert has_note(judge_record(partial.entries()), "2 of 3 declared patches were missing before the drill")
     none = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", declared="0", before="0")
     assert has_note(judge_record(none.entries()), "no patches are declared")

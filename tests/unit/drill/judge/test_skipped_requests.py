@@ -36,15 +36,15 @@ def test_skipped_requests_are_counted_and_noted() -> None:
     verdict = judge_record(_busy_session_entries())
     session = _session(verdict)
     assert verdict.outcome == KEPT
-    assert (session.sent, session.not_asked, session.failed) == (28, 56, 0)
+    assert (session.sent, session.skipped, session.failed) == (28, 56, 0)
     assert has_note(verdict, "page (session): 56 requests skipped: session busy; requests were up to 1.5 s apart")
-    assert [series.not_asked for series in verdict.series if not series.session] == [0, 0]
+    assert [series.skipped for series in verdict.series if not series.session] == [0, 0]
 
 
 def test_waiting_for_busy_session_counts_as_latency() -> None:
     """Ignoring the skipped requests would understate latency (coordinated omission)."""
     session = _session(judge_record(_busy_session_entries(latency=1.2)))
-    assert session.latency_p50 == pytest.approx(1.7), "the next one's answer, half a second before it was due"
+    assert session.latency_p50 == pytest.approx(1.7), "the response to the next request, half a second before it was due"
     assert session.latency_p99 == pytest.approx(2.2)
 
 

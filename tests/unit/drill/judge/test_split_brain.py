@@ -95,29 +95,29 @@ def test_run_is_invalid_if_no_write_names_its_server() -> None:
 
 def _brute_force_split_brain(writes: list[WriteAttempt]) -> bool:
 
-    def before(one: WriteAttempt, other: WriteAttempt) -> bool:
-        return one.at <= other.sent
+    def before(first: WriteAttempt, second: WriteAttempt) -> bool:
+        return first.at <= second.sent
 
-    behind = any(before(one, two) and (two.timeline or 0) < (one.timeline or 0) for one in writes for two in writes)
-    in_turn = any(
-        one.server == three.server != two.server
-        and one.timeline == two.timeline == three.timeline
-        and before(one, two)
-        and before(two, three)
-        for one in writes
-        for two in writes
+    behind = any(before(first, second) and (second.timeline or 0) < (first.timeline or 0) for first in writes for second in writes)
+    alternating = any(
+        first.server == three.server != second.server
+        and first.timeline == second.timeline == three.timeline
+        and before(first, second)
+        and before(second, three)
+        for first in writes
+        for second in writes
         for three in writes
     )
-    return behind or in_turn
+    return behind or alternating
 
 
 @given(
     st.lists(st.tuples(st.integers(0, 12), st.integers(1, 5), st.sampled_from("abc"), st.integers(1, 3)), max_size=12)
 )
-def test_detection_matches_brute_force(done: list[tuple[int, int, str, int]]) -> None:
+def test_detection_matches_brute_force(attempts: list[tuple[int, int, str, int]]) -> None:
     writes = sorted(
-        WriteAttempt(float(sent), float(sent + takes), row, OK, server, timeline)
-        for row, (sent, takes, server, timeline) in enumerate(done)
+        WriteAttempt(float(sent), float(sent + duration), row, OK, server, timeline)
+        for row, (sent, duration, server, timeline) in enumerate(attempts)
     )
     assert bool(detect_two_primaries(writes)) == _brute_force_split_brain(writes)
 

@@ -86,7 +86,7 @@ def test_tunnel_failure_longer_than_window_invalidates_run() -> None:
 
 
 @pytest.mark.parametrize(
-    ("dark", "refused", "outcome"),
+    ("tunnel_down", "refused", "outcome"),
     [
         (range(30, 34), range(24, 30), INVALID),  # down for 3 to 5 s
         (range(24, 28), range(28, 34), INVALID),
@@ -95,9 +95,9 @@ def test_tunnel_failure_longer_than_window_invalidates_run() -> None:
     ],
 )
 def test_tunnel_failure_next_to_outage_invalidates_run_if_result_is_ambiguous(
-    dark: range, refused: range, outcome: str
+    tunnel_down: range, refused: range, outcome: str
 ) -> None:
-    entries = fail_requests(fail_requests(page_drill(0, window=4.0).entries(), *refused), *dark, error=TUNNEL)
+    entries = fail_requests(fail_requests(page_drill(0, window=4.0).entries(), *refused), *tunnel_down, error=TUNNEL)
     verdict = judge_record(entries)
     assert verdict.outcome == outcome
     assert has_reason(verdict, "was down for 3 s to 5 s, and its window is 4 s") is (outcome == INVALID)
@@ -117,12 +117,12 @@ def test_record_without_end_is_invalid() -> None:
     assert verdict.reasons == ("the record was truncated: it has no end entry",)
 
 
-@pytest.mark.parametrize("how", [INTERRUPTED, BROKEN])
-def test_interrupted_or_failed_drill_is_invalid(how: str) -> None:
+@pytest.mark.parametrize("outcome", [INTERRUPTED, BROKEN])
+def test_interrupted_or_failed_drill_is_invalid(outcome: str) -> None:
     verdict = judge_record(
-        edit_entries(page_drill().entries(), EndEntry, lambda entry: replace(entry, outcome=how, message="by a signal"))
+        edit_entries(page_drill().entries(), EndEntry, lambda entry: replace(entry, outcome=outcome, message="by a signal"))
     )
-    assert verdict.reasons == (f"the drill was {how}: by a signal",)
+    assert verdict.reasons == (f"the drill was {outcome}: by a signal",)
 
 
 def test_worse_of_two_end_entries_is_used() -> None:
@@ -344,13 +344,13 @@ def test_requests_of_unknown_probe_are_noted_and_ignored() -> None:
     assert (verdict.outcome, verdict.notes) == (KEPT, ("ignored requests of other: not part of this drill",))
 
 
-@pytest.mark.parametrize(("cpu", "there"), [(21.0, False), (22.0, True)])
-def test_prober_cpu_above_half_a_core_is_noted(cpu: float, there: bool) -> None:
+@pytest.mark.parametrize(("cpu", "expected"), [(21.0, False), (22.0, True)])
+def test_prober_cpu_above_half_a_core_is_noted(cpu: float, expected: bool) -> None:
     verdict = judge_record(
         edit_entries(page_drill().entries(), ProberUsage, lambda entry: replace(entry, cpu_seconds=cpu))
     )
     assert verdict.outcome == KEPT
-    assert has_note(verdict, "of a core") is there
+    assert has_note(verdict, "of a core") is expected
 
 
 def test_invalid_run_also_reports_exceeded_windows() -> None:

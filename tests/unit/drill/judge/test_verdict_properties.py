@@ -98,10 +98,10 @@ def _with_windows(entries: list[RecordEntry], window: float) -> list[RecordEntry
 
 
 @given(_drills(), st.integers(0, 3), st.floats(0.5, 30), st.floats(0, 30))
-def test_wider_window_never_worsens_outcome(drill: RecordBuilder, seed: int, window: float, more: float) -> None:
+def test_wider_window_never_worsens_outcome(drill: RecordBuilder, seed: int, window: float, increase: float) -> None:
     """This applies to windows of at least one probe interval."""
     entries = _damaged(drill.entries(), seed) if seed else drill.entries()
-    narrow, wide = (judge_record(_with_windows(entries, seconds)).outcome for seconds in (window, window + more))
+    narrow, wide = (judge_record(_with_windows(entries, seconds)).outcome for seconds in (window, window + increase))
     assert _SEVERITY.index(wide) <= _SEVERITY.index(narrow)
 
 
@@ -157,7 +157,7 @@ def test_reasons_match_outcome_and_requests_are_counted_once(drill: RecordBuilde
     verdict = judge_record(entries)
     assert bool(verdict.reasons) == (verdict.outcome != KEPT)
     request_count = sum(isinstance(entry, ProbeResult | SkippedRequest) for entry in entries)
-    assert sum(series.sent + series.not_asked for series in verdict.series) == request_count
+    assert sum(series.sent + series.skipped for series in verdict.series) == request_count
     assert all(series.failed + series.unknown <= series.sent for series in verdict.series)
 
 

@@ -27,7 +27,7 @@ def test_typical_drill_passes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("out", "outcome", "beyond", "close"),
+    ("out", "outcome", "excess", "close"),
     [
         (14.0, KEPT, -1.0, False),
         (14.5, KEPT, -0.5, False),
@@ -36,9 +36,9 @@ def test_typical_drill_passes() -> None:
         (16.0, EXCEEDED, 1.0, False),
     ],
 )
-def test_window_is_exceeded_only_by_longer_outage(out: float, outcome: str, beyond: float, close: bool) -> None:
+def test_window_is_exceeded_only_by_longer_outage(out: float, outcome: str, excess: float, close: bool) -> None:
     verdict = judge_record(page_drill(out).entries())
-    assert (verdict.outcome, verdict.series[0].beyond) == (outcome, beyond)
+    assert (verdict.outcome, verdict.series[0].beyond) == (outcome, excess)
     assert has_note(verdict, "closer to the window") is close
 
 
@@ -120,9 +120,9 @@ def test_missing_final_health_check_invalidates_run() -> None:
     assert judge_record(entries).outcome == INVALID
 
 
-@pytest.mark.parametrize(("share", "is_"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.75, 3.0), (0.99, 4.0), (1.0, 4.0)])
-def test_percentile_uses_nearest_rank(share: float, is_: float) -> None:
-    assert percentile([1.0, 2.0, 3.0, 4.0], share) == is_
+@pytest.mark.parametrize(("share", "expected"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.75, 3.0), (0.99, 4.0), (1.0, 4.0)])
+def test_percentile_uses_nearest_rank(share: float, expected: float) -> None:
+    assert percentile([1.0, 2.0, 3.0, 4.0], share) == expected
     assert percentile([], share) == 0.0
 
 

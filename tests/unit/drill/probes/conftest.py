@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.drill.probes.write_ledger import DATABASE, SETUP_STATEMENTS, TABLE
-from drkit.lab import postgres as servers
+from drkit.lab import postgres
 from drkit.lab.workload.templates import generate_certificate
 from drkit.postgres.programs import unprivileged
 
@@ -40,7 +40,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
     directory = lab_directory / "probed"
     directory.mkdir()
     settings = {"ssl": "on", "ssl_cert_file": str(tls[0]), "ssl_key_file": str(tls[1]), "max_connections": "300"}
-    with servers.server(directory, settings=settings) as running:
+    with postgres.server(directory, settings=settings) as running:
         with running.dsn("postgres").connect() as connection:
             connection.execute(f"create database {DATABASE}")
         with running.dsn(DATABASE).connect() as connection:
@@ -50,7 +50,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
 
 
 @pytest.fixture
-def probed(server: LabPostgres) -> LabPostgres:
+def probe_server(server: LabPostgres) -> LabPostgres:
     """Return the server with an empty probe table."""
     with server.dsn(DATABASE).connect() as connection:
         connection.execute(f"truncate {TABLE}")

@@ -36,8 +36,8 @@ def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
             "PGUSER": "postgres",
             "PGPASSWORD": server.password,
         }
-        done = process.run(argv, deadline=60, env=env, user=user)
-        assert done.status == 0, (done.stderr, descriptors)
+        result = process.run(argv, deadline=60, env=env, user=user)
+        assert result.status == 0, (result.stderr, descriptors)
     log = home / "log"
     with log.open("wb") as output:
         child = process.spawn(

@@ -87,9 +87,9 @@ def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
     async def scenario() -> None:
         async with (
             Target(slow.answer) as target,
-            run_probes(path, {"p": echo_client(target)}, every=EVERY) as probing,
+            run_probes(path, {"p": echo_client(target)}, every=EVERY) as probe_run,
         ):
-            await probing.until(lambda: len(probing.results(session=True)) >= 8)
+            await probe_run.until(lambda: len(probe_run.results(session=True)) >= 8)
 
     asyncio.run(scenario())
 
@@ -99,15 +99,15 @@ def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
     _probe_slow_server(slow, path)
     results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
     skipped = skipped_requests(path)
-    assert {result.outcome for result in results} == {OK}, "a queue would have failed all of them after a few"
+    assert {result.outcome for result in results} == {OK}, "queued requests would soon have timed out"
     assert slow.max_in_flight == 1
-    assert all(one.at <= other.sent for one, other in pairwise(results)), "none left before the one before it was done"
-    assert all(one.sent < other.due for one, other in pairwise(results)), "no waiting is added up"
+    assert all(earlier.at <= later.sent for earlier, later in pairwise(results)), "requests do not overlap"
+    assert all(earlier.sent < later.due for earlier, later in pairwise(results)), "delays do not accumulate"
     numbers = sorted([result.number for result in results] + [request.number for request in skipped])
-    assert numbers == list(range(len(numbers))), "each question is accounted for"
+    assert numbers == list(range(len(numbers))), "every request is accounted for"
     for skip in skipped:
         blocking = next(sent for sent in results if sent.number == skip.blocked_by)
-        assert blocking.due < skip.due <= skip.at <= blocking.at, "it was that one's answer that was waited for"
+        assert blocking.due < skip.due <= skip.at <= blocking.at, "the session was waiting for that response"
     assert len(skipped) >= 2 * (len(results) - 1)
 
 
@@ -117,11 +117,11 @@ def test_slow_session_is_not_an_outage(tmp_path: Path) -> None:
     verdict = judge_requests(path)
     measured = session_series(verdict)
     assert (verdict.outcome, verdict.reasons, measured.outages) == (KEPT, (), ())
-    assert measured.not_asked == len(skipped_requests(path)) > measured.sent
+    assert measured.skipped == len(skipped_requests(path)) > measured.sent
     assert any(
-        f"{measured.not_asked} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes
+        f"{measured.skipped} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes
     )
-    assert measured.latency_p50 > LATENCY + EVERY, "half of all had to wait for an answer, and then for their own"
+    assert measured.latency_p50 > LATENCY + EVERY, "half of the requests waited for the previous response"
 
 
 def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
@@ -130,14 +130,14 @@ def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with (
             Target(slow.answer) as target,
-            run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probing,
+            run_probes(path, {"p": echo_client(target)}, every=EVERY, timeout=TIMEOUT) as probe_run,
         ):
-            await probing.wait_for_outcome(OK, 10)
+            await probe_run.wait_for_outcome(OK, 10)
             slow.seconds = None
-            await probing.until(lambda: [result for result in probing.results(session=True) if result.outcome != OK])
-            await probing.until(lambda: [result for result in probing.results(session=False) if result.outcome != OK])
+            await probe_run.until(lambda: [result for result in probe_run.results(session=True) if result.outcome != OK])
+            await probe_run.until(lambda: [result for result in probe_run.results(session=False) if result.outcome != OK])
             slow.seconds = 0.01
-            await probing.wait_for_outcome(OK, 10)
+            await probe_run.wait_for_outcome(OK, 10)
 
     asyncio.run(scenario())
     results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
@@ -146,24 +146,24 @@ def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
     (outage,) = session_series(verdict).outages
     assert outage.first_failure == failed[0].due
     assert outage.last_failure == failed[-1].due
-    assert outage.failed == len(failed) <= 3, "the others were not asked, and are not failures"
-    assert verdict.outcome == EXCEEDED, "of new connections every one hung, and they are judged as before"
+    assert outage.failed == len(failed) <= 3, "skipped requests are not failures"
+    assert verdict.outcome == EXCEEDED, "every request on a new connection timed out"
     assert [request for request in skipped_requests(path) if failed[0].due < request.due < failed[0].at]
 
 
 def test_skipped_write_does_not_count_as_attempted(tmp_path: Path) -> None:
     path = tmp_path / "record"
 
-    async def slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond_slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(0.2)  # delay the login
         await postgresql(mode, reader, writer)
 
     async def scenario() -> None:
         async with (
-            Target(slowly) as target,
-            run_probes(path, {"p": write_client(target)}, every=0.05) as probing,
+            Target(respond_slowly) as target,
+            run_probes(path, {"p": write_client(target)}, every=0.05) as probe_run,
         ):
-            await probing.wait_for_outcome(OK, 5)
+            await probe_run.wait_for_outcome(OK, 5)
 
     asyncio.run(scenario())
     entries = list(read_record(path))
@@ -174,4 +174,4 @@ def test_skipped_write_does_not_count_as_attempted(tmp_path: Path) -> None:
     assert not {table.row_of(request.number) for request in skipped} & set(rows)
     numbers = {entry.number for entry in entries if isinstance(entry, ProbeResult | SkippedRequest) and entry.session}
     lost = list(unrecorded_writes(entries, [table], 0.05 * max(numbers)))
-    assert lost == [], "what was not asked is heard of"
+    assert lost == [], "skipped requests are reported"

@@ -64,8 +64,8 @@ class ManualDrill:
     def end(self) -> tuple[int, dict[str, Any]]:
         """End the record, and return the exit code and verdict of ``drkit drill report``."""
         self._recorder.write(EndEntry(self._recorder.at(), record.DONE))
-        done = CliRunner().invoke(app, ["drill", "report", str(self._recorder.path), "--json"])
-        return done.exit_code, json.loads(done.stdout)
+        result = CliRunner().invoke(app, ["drill", "report", str(self._recorder.path), "--json"])
+        return result.exit_code, json.loads(result.stdout)
 
 
 def acknowledged_rows(path: Path) -> set[int]:
@@ -73,16 +73,16 @@ def acknowledged_rows(path: Path) -> set[int]:
 
 
 def test_writes_missing_on_promoted_replica_are_reported_as_lost(
-    probed: LabPostgres, lab_directory: Path, tmp_path: Path
+    probe_server: LabPostgres, lab_directory: Path, tmp_path: Path
 ) -> None:
     probe = Probe("w", SQL_WRITE, "a database", 0.05, 5.0, 600.0)
-    config = ConfiguredProbe(probe, SqlRequest(probed.address(DATABASE), RUN))
+    config = ConfiguredProbe(probe, SqlRequest(probe_server.address(DATABASE), RUN))
     path = tmp_path / f"{RUN}.jsonl"
     with (
         Recorder(path, time.monotonic()) as recorder,
-        standby(probed, lab_directory / "promoted") as replica,
+        standby(probe_server, lab_directory / "promoted") as replica,
         replica.connect() as on_replica,
-        probed.dsn(DATABASE).connect() as on_primary,
+        probe_server.dsn(DATABASE).connect() as on_primary,
     ):
         drill = ManualDrill(recorder, probe, NOTHING_LOST)
         query = f"select number from {TABLE} where run = '{RUN}'"
@@ -99,7 +99,7 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
         replicated = {number for (number,) in on_replica.execute(query)}
         missing = acknowledged_rows(path) - replicated
         assert len(missing) > 10
-        assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary has them still"
+        assert missing <= {number for (number,) in on_primary.execute(query)}, "the old primary still has the rows"
         row_sets = read_all_instances(
             recorder, RUN, ["w"], [LedgerInstance("main-db-2", NetworkDatabase(replica, None, ()))], timeout=0
         )
@@ -113,7 +113,7 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
 
 
 def test_split_brain_is_detected(
-    probed: LabPostgres, lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    probe_server: LabPostgres, lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New connections reach a promoted replica while a session still writes to the old primary."""
     # Among so few requests, one that a busy machine delays would make the drill invalid. Lateness has its own test.
@@ -122,12 +122,12 @@ def test_split_brain_is_detected(
     path = tmp_path / f"{RUN}.jsonl"
     with (
         Recorder(path, time.monotonic()) as recorder,
-        standby(probed, lab_directory / "second") as replica,
+        standby(probe_server, lab_directory / "second") as replica,
         replica.connect() as on_replica,
-        cutting_proxy(probed.port) as proxy,
+        cutting_proxy(probe_server.port) as proxy,
     ):
         config = ConfiguredProbe(
-            probe, SqlRequest(probed.address(DATABASE), RUN, ProbeAddress("127.0.0.1", proxy.port))
+            probe, SqlRequest(probe_server.address(DATABASE), RUN, ProbeAddress("127.0.0.1", proxy.port))
         )
         drill = ManualDrill(recorder, probe, ONE_PRIMARY)
 

@@ -49,9 +49,9 @@ def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:
         async with Target(fake_servers.echo) as good, Target(fake_servers.echo) as bad:
             await bad.set_mode(SILENT)
             kinds = {"good": echo_client(good), "bad": echo_client(bad)}
-            async with run_probes(tmp_path / "record", kinds, timeout=1.5) as probing:
-                await probing.until(lambda: [result for result in probing.results("bad") if result.session])
-            return probing.results()
+            async with run_probes(tmp_path / "record", kinds, timeout=1.5) as probe_run:
+                await probe_run.until(lambda: [result for result in probe_run.results("bad") if result.session])
+            return probe_run.results()
 
     results = asyncio.run(scenario())
     first_end = min(result.at for result in results if result.probe == "bad")
@@ -64,7 +64,7 @@ def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:
 
 def test_slow_target_does_not_delay_its_own_requests(tmp_path: Path) -> None:
 
-    async def slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond_slowly(mode: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = await reader.readuntil(b"\n")
         await asyncio.sleep(0.5)
         writer.write(line)
@@ -72,17 +72,17 @@ def test_slow_target_does_not_delay_its_own_requests(tmp_path: Path) -> None:
 
     async def scenario() -> list[ProbeResult]:
         async with (
-            Target(slowly) as slow,
-            run_probes(tmp_path / "record", {"p": echo_client(slow)}, session=False) as probing,
+            Target(respond_slowly) as slow,
+            run_probes(tmp_path / "record", {"p": echo_client(slow)}, session=False) as probe_run,
         ):
-            await probing.wait_for_outcome(OK, 20)
-        return probing.results()
+            await probe_run.wait_for_outcome(OK, 20)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     assert [result.number for result in results] == list(range(len(results)))
     assert all(result.at - result.due >= 0.5 for result in results)
     assert len([result for result in results if result.sent < results[0].at]) >= 8, (
-        "as many as were due by then, or nearly"
+        "nearly all scheduled requests were sent"
     )
 
 
@@ -91,12 +91,12 @@ def test_stalled_loop_sends_all_overdue_requests(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(fake_servers.echo) as target,
-            run_probes(tmp_path / "record", {"p": echo_client(target)}, session=False) as probing,
+            run_probes(tmp_path / "record", {"p": echo_client(target)}, session=False) as probe_run,
         ):
-            await probing.wait_for_outcome(OK)
+            await probe_run.wait_for_outcome(OK)
             time.sleep(0.5)  # noqa: ASYNC251 - blocks the loop on purpose
-            await probing.wait_for_outcome(OK)
-        return probing.results()
+            await probe_run.wait_for_outcome(OK)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     assert [result.number for result in results] == list(range(len(results)))
@@ -115,10 +115,10 @@ def test_closing_idle_http_connection_fails_no_request(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(once) as target,
-            run_probes(tmp_path / "record", {"p": http_client(target)}) as probing,
+            run_probes(tmp_path / "record", {"p": http_client(target)}) as probe_run,
         ):
-            await probing.wait_for_outcome(OK, 10)
-        return probing.results()
+            await probe_run.wait_for_outcome(OK, 10)
+        return probe_run.results()
 
     assert {result.outcome for result in asyncio.run(scenario())} == {OK}
 
@@ -131,9 +131,9 @@ def test_connection_close_header_is_honored(tmp_path: Path) -> None:
         await reader.read()  # wait for the client to close
 
     async def scenario() -> list[ProbeResult]:
-        async with Target(announcing) as target, run_probes(tmp_path / "record", {"p": http_client(target)}) as probing:
-            await probing.wait_for_outcome(OK, 10)
-        return probing.results()
+        async with Target(announcing) as target, run_probes(tmp_path / "record", {"p": http_client(target)}) as probe_run:
+            await probe_run.wait_for_outcome(OK, 10)
+        return probe_run.results()
 
     assert {result.outcome for result in asyncio.run(scenario())} == {OK}
 
@@ -143,13 +143,13 @@ def test_closing_database_session_fails_one_request(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(fake_servers.postgresql) as target,
-            run_probes(tmp_path / "record", {"p": write_client(target)}, every=0.2) as probing,
+            run_probes(tmp_path / "record", {"p": write_client(target)}, every=0.2) as probe_run,
         ):
-            await probing.wait_for_outcome(OK)
+            await probe_run.wait_for_outcome(OK)
             await target.stop()
             await target.start()
-            await probing.wait_for_outcome(OK)
-        return probing.results(session=True)
+            await probe_run.wait_for_outcome(OK)
+        return probe_run.results(session=True)
 
     results = asyncio.run(scenario())
     assert [result.message for result in results if result.outcome != OK] == ["session ended"]
@@ -169,10 +169,10 @@ def test_late_response_is_not_matched_to_next_request(tmp_path: Path) -> None:
     async def scenario() -> list[ProbeResult]:
         async with (
             Target(one_behind) as target,
-            run_probes(tmp_path / "record", {"p": echo_client(target)}, timeout=TIMEOUT) as probing,
+            run_probes(tmp_path / "record", {"p": echo_client(target)}, timeout=TIMEOUT) as probe_run,
         ):
-            await probing.until(lambda: received and len(probing.results(session=True)) >= 4)
-        return probing.results(session=True)
+            await probe_run.until(lambda: received and len(probe_run.results(session=True)) >= 4)
+        return probe_run.results(session=True)
 
     assert {(result.outcome, result.message) for result in asyncio.run(scenario())} == {(FAILED, "timeout")}
 
@@ -181,16 +181,16 @@ def test_row_numbers_are_unique_and_contiguous_across_series(tmp_path: Path) -> 
 
     async def scenario() -> list[ProbeResult]:
         async with (
-            Target(fake_servers.postgresql) as one,
-            Target(fake_servers.postgresql) as two,
+            Target(fake_servers.postgresql) as first,
+            Target(fake_servers.postgresql) as second,
             run_probes(
                 tmp_path / "record",
-                {"a": write_client(one), "page": echo_client(one), "b": write_client(two)},
+                {"a": write_client(first), "page": echo_client(first), "b": write_client(second)},
                 timeout=TIMEOUT,
-            ) as probing,
+            ) as probe_run,
         ):
-            await probing.until(lambda: len(probing.results("b")) > 20)
-        return probing.results()
+            await probe_run.until(lambda: len(probe_run.results("b")) > 20)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     rows = [result.row for result in results if result.row is not None]

@@ -80,13 +80,13 @@ class ProbeClientSuite(ABC):
 
         async def scenario() -> None:
             async with self.target() as target:
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
-                    await probing.wait_for_outcome(OK, 5)
-                for result in probing.results():
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run:
+                    await probe_run.wait_for_outcome(OK, 5)
+                for result in probe_run.results():
                     assert (result.outcome, result.message) == (OK, "")
                     assert result.due <= result.sent <= result.at
                 if isinstance(target, Target):
-                    assert target.connections == len(probing.results(session=False)) + 1, "and one that is kept"
+                    assert target.connections == len(probe_run.results(session=False)) + 1, "plus one persistent connection"
 
         asyncio.run(scenario())
 
@@ -96,8 +96,8 @@ class ProbeClientSuite(ABC):
             async with self.target() as target:
                 kind = self.kind(target.port)
                 await target.stop()
-                async with run_probes(tmp_path / "record", {"p": kind}) as probing:
-                    assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {"refused"}
+                async with run_probes(tmp_path / "record", {"p": kind}) as probe_run:
+                    assert {result.message for result in await probe_run.wait_for_outcome(FAILED)} == {"refused"}
                 await target.start()
 
         asyncio.run(scenario())
@@ -107,11 +107,11 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(SILENT)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=TIMEOUT) as probing:
-                    results = await probing.wait_for_outcome(FAILED)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=TIMEOUT) as probe_run:
+                    results = await probe_run.wait_for_outcome(FAILED)
                 assert {result.message for result in results} == {"timeout"}
                 assert all(result.at - result.due >= TIMEOUT for result in results)
-                pairs = pairwise(probing.results(session=False))
+                pairs = pairwise(probe_run.results(session=False))
                 assert any(later.sent < earlier.at for earlier, later in pairs), "requests do not wait for each other"
 
         asyncio.run(scenario())
@@ -121,8 +121,8 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(TRUNCATED)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
-                    results = await probing.wait_for_outcome(self.truncated_outcome)
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run:
+                    results = await probe_run.wait_for_outcome(self.truncated_outcome)
                 assert {result.message for result in results} <= {"closed", "reset", "invalid DNS"}
 
         asyncio.run(scenario())
@@ -132,8 +132,8 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with self.target() as target:
                 await target.set_mode(ERROR)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
-                    assert {result.message for result in await probing.wait_for_outcome(FAILED)} == {self.error}
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run:
+                    assert {result.message for result in await probe_run.wait_for_outcome(FAILED)} == {self.error}
 
         asyncio.run(scenario())
 
@@ -142,13 +142,13 @@ class ProbeClientSuite(ABC):
         async def scenario() -> None:
             async with (
                 self.target() as target,
-                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run,
             ):
-                await probing.wait_for_outcome(OK)
+                await probe_run.wait_for_outcome(OK)
                 await target.stop()
-                await probing.wait_for_outcome(FAILED)
+                await probe_run.wait_for_outcome(FAILED)
                 await target.start()
-                await probing.wait_for_outcome(OK)
+                await probe_run.wait_for_outcome(OK)
 
         asyncio.run(scenario())
 
@@ -173,9 +173,9 @@ class TestHttp(ProbeClientSuite):
         async def scenario() -> None:
             async with (
                 Target(fake_servers.redirect_to(location)) as target,
-                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing,
+                run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run,
             ):
-                results = await probing.wait_for_outcome(outcome)
+                results = await probe_run.wait_for_outcome(outcome)
                 assert {result.message for result in results} == {"" if outcome == OK else "301 to https"}
 
         asyncio.run(scenario())
@@ -293,8 +293,8 @@ class TestSqlWrite(TestSqlRead):
         async def scenario() -> None:
             async with Target(partial(fake_servers.postgresql, error=error)) as target:
                 await target.set_mode(ERROR)
-                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probing:
-                    await probing.until(probing.results)
-                assert {result.outcome for result in probing.results()} == {outcome}
+                async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run:
+                    await probe_run.until(probe_run.results)
+                assert {result.outcome for result in probe_run.results()} == {outcome}
 
         asyncio.run(scenario())

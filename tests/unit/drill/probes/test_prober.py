@@ -85,15 +85,15 @@ def test_prober_records_every_request_until_stopped(recorder: Recorder) -> None:
     assert all(sample.cpu_seconds > 0 and sample.wall_seconds >= 1 for sample in usage)
 
 
-def test_every_write_is_accounted_for_after_sigkill(recorder: Recorder, probed: LabPostgres) -> None:
-    prober = start_prober(recorder.path, recorder.start, [control(), write_probe(probed)])
+def test_every_write_is_accounted_for_after_sigkill(recorder: Recorder, probe_server: LabPostgres) -> None:
+    prober = start_prober(recorder.path, recorder.start, [control(), write_probe(probe_server)])
     until(lambda: len(read_results(recorder.path, "w")) > 30)
     os.kill(prober.pid, signal.SIGKILL)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
         until(prober.check_alive)
     with pytest.raises(ProberFailed, match="killed by signal 9"):
         prober.stop()
-    with probed.dsn(DATABASE).connect() as connection:
+    with probe_server.dsn(DATABASE).connect() as connection:
         stored = {number for (number,) in connection.execute(f"select number from {TABLE}")}
     requests = read_results(recorder.path, "w")
     acknowledged = {request.row for request in requests if request.outcome == OK}
@@ -120,9 +120,9 @@ def test_stalled_prober_records_its_lateness(recorder: Recorder) -> None:
     assert numbers == list(range(len(numbers)))
 
 
-def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, probed: LabPostgres) -> None:
+def test_password_is_not_in_arguments_environment_or_record(recorder: Recorder, probe_server: LabPostgres) -> None:
     """The user name equals the password here, so the server's error message contains it."""
-    dsn = probed.address(DATABASE, user="secret-word", password="secret-word")
+    dsn = probe_server.address(DATABASE, user="secret-word", password="secret-word")
     probe = Probe("r", SQL_READ, "a database", 0.1, 5.0, None)
     with start_prober(recorder.path, recorder.start, [ConfiguredProbe(probe, SqlRequest(dsn, "run"))]) as prober:
         process_info = command_line(prober.pid), environment(prober.pid)

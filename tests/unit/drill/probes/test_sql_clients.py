@@ -45,65 +45,65 @@ def stored_rows(server: LabPostgres) -> list[int]:
         return [number for (number,) in connection.execute(query, (PROBE,))]
 
 
-def test_acknowledged_writes_are_stored_with_server_and_timeline(probed: LabPostgres, tmp_path: Path) -> None:
-    address = SqlRequest(probed.address(DATABASE), "run 1")
+def test_acknowledged_writes_are_stored_with_server_and_timeline(probe_server: LabPostgres, tmp_path: Path) -> None:
+    address = SqlRequest(probe_server.address(DATABASE), "run 1")
 
     async def scenario() -> list[ProbeResult]:
         kinds = {
             PROBE: create_sql_write_client(address, PROBE, NO_TUNNELS),
             "read": create_sql_read_client(address, NO_TUNNELS),
         }
-        async with run_probes(tmp_path / "record", kinds, every=0.1, timeout=20.0) as probing:
-            await probing.wait_for_outcome(OK, 10)
-        return probing.results()
+        async with run_probes(tmp_path / "record", kinds, every=0.1, timeout=20.0) as probe_run:
+            await probe_run.wait_for_outcome(OK, 10)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     assert {result.outcome for result in results} == {OK}
-    assert stored_rows(probed) == sorted(result.row for result in results if result.row is not None)
+    assert stored_rows(probe_server) == sorted(result.row for result in results if result.row is not None)
     assert {(result.server, result.timeline) for result in results} == {("127.0.0.1", 1)}
 
 
-def test_write_interrupted_by_server_crash_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
-    kind = create_sql_write_client(SqlRequest(probed.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
+def test_write_interrupted_by_server_crash_is_unknown(probe_server: LabPostgres, tmp_path: Path) -> None:
+    kind = create_sql_write_client(SqlRequest(probe_server.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
 
     async def scenario() -> list[ProbeResult]:
-        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as probing:
-            await probing.wait_for_outcome(OK)
-            with psycopg.connect(probed.address(DATABASE)) as blocker, probed.dsn(DATABASE).connect() as observer:
+        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as probe_run:
+            await probe_run.wait_for_outcome(OK)
+            with psycopg.connect(probe_server.address(DATABASE)) as blocker, probe_server.dsn(DATABASE).connect() as observer:
                 blocker.execute(f"lock table {TABLE} in exclusive mode")
-                await probing.until(lambda: len(blocked_pids(observer)) >= 3)
+                await probe_run.until(lambda: len(blocked_pids(observer)) >= 3)
                 os.kill(blocked_pids(observer)[0], signal.SIGKILL)  # triggers crash recovery
-                await probing.until(lambda: [result for result in probing.results() if result.outcome == UNKNOWN])
+                await probe_run.until(lambda: [result for result in probe_run.results() if result.outcome == UNKNOWN])
                 blocker.close()
-            await probing.wait_for_outcome(OK)
-        return probing.results()
+            await probe_run.wait_for_outcome(OK)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     unknown = [result for result in results if result.outcome == UNKNOWN]
     assert any(result.message in {"closed", "reset"} or result.message.startswith("57P02") for result in unknown)
     assert {True, False} == {result.session for result in unknown}
-    stored = set(stored_rows(probed))
+    stored = set(stored_rows(probe_server))
     assert {result.row for result in results if result.outcome == OK} <= stored
     assert stored <= {result.row for result in results if result.outcome in {OK, UNKNOWN}}
 
 
-def test_write_that_times_out_after_sending_is_unknown(probed: LabPostgres, tmp_path: Path) -> None:
+def test_write_that_times_out_after_sending_is_unknown(probe_server: LabPostgres, tmp_path: Path) -> None:
     """The commit may still complete."""
-    kind = create_sql_write_client(SqlRequest(probed.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
+    kind = create_sql_write_client(SqlRequest(probe_server.address(DATABASE), "run 1"), PROBE, NO_TUNNELS)
 
     async def scenario() -> list[ProbeResult]:
-        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.5, timeout=2.0, session=False) as probing:
-            with psycopg.connect(probed.address(DATABASE)) as blocker:
+        async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.5, timeout=2.0, session=False) as probe_run:
+            with psycopg.connect(probe_server.address(DATABASE)) as blocker:
                 blocker.execute(f"lock table {TABLE} in exclusive mode")
-                await probing.until(lambda: [result for result in probing.results() if result.outcome == UNKNOWN])
-            await probing.wait_for_outcome(OK)
-        return probing.results()
+                await probe_run.until(lambda: [result for result in probe_run.results() if result.outcome == UNKNOWN])
+            await probe_run.wait_for_outcome(OK)
+        return probe_run.results()
 
     results = asyncio.run(scenario())
     assert {result.message for result in results if result.outcome == UNKNOWN} == {"timeout"}
     # The probe must not cancel the statement, so the server commits it once the lock is released.
     sent = {result.row for result in results if result.outcome in {OK, UNKNOWN}}
-    until(lambda: sent <= set(stored_rows(probed)), every=0.1)
+    until(lambda: sent <= set(stored_rows(probe_server)), every=0.1)
 
 
 def probe_errors(path: Path, config: SqlRequest) -> set[str]:
@@ -112,22 +112,22 @@ def probe_errors(path: Path, config: SqlRequest) -> set[str]:
     async def scenario() -> list[ProbeResult]:
         async with run_probes(
             path, {"p": create_sql_read_client(config, NO_TUNNELS)}, every=0.2, timeout=20.0
-        ) as probing:
-            return await probing.wait_for_outcome(FAILED, 1)
+        ) as probe_run:
+            return await probe_run.wait_for_outcome(FAILED, 1)
 
     return {result.message for result in asyncio.run(scenario())}
 
 
-def test_wrong_password_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
-    wrong = SqlRequest(probed.address(DATABASE, password="another"), "run")
+def test_wrong_password_fails_with_server_message(probe_server: LabPostgres, tmp_path: Path) -> None:
+    wrong = SqlRequest(probe_server.address(DATABASE, password="another"), "run")
     assert probe_errors(tmp_path / "record", wrong) == {'28P01 password authentication failed for user "postgres"'}
 
 
 @pytest.mark.parametrize(("attributes", "sqlstate"), [("login connection limit 0", "53300"), ("nologin", "28000")])
-def test_rejected_login_has_sqlstate(probed: LabPostgres, tmp_path: Path, attributes: str, sqlstate: str) -> None:
-    with probed.dsn(DATABASE).connect() as connection:
+def test_rejected_login_has_sqlstate(probe_server: LabPostgres, tmp_path: Path, attributes: str, sqlstate: str) -> None:
+    with probe_server.dsn(DATABASE).connect() as connection:
         connection.execute(f"create role r{sqlstate} {attributes} password 'rejected-login'")
-    dsn = f"host=127.0.0.1 port={probed.port} dbname={DATABASE} user=r{sqlstate} password=rejected-login"
+    dsn = f"host=127.0.0.1 port={probe_server.port} dbname={DATABASE} user=r{sqlstate} password=rejected-login"
     (error,) = probe_errors(tmp_path / "record", SqlRequest(dsn, "run"))
     assert error.startswith(f"{sqlstate} ")
 
@@ -143,8 +143,8 @@ def test_closed_tunnel_is_not_blamed_on_the_server() -> None:
     assert broken == ["db"]
 
 
-def test_missing_table_fails_with_server_message(probed: LabPostgres, tmp_path: Path) -> None:
-    (error,) = probe_errors(tmp_path / "record", SqlRequest(probed.address("postgres"), "run"))
+def test_missing_table_fails_with_server_message(probe_server: LabPostgres, tmp_path: Path) -> None:
+    (error,) = probe_errors(tmp_path / "record", SqlRequest(probe_server.address("postgres"), "run"))
     assert error.startswith("42P01 ")
 
 
@@ -158,14 +158,14 @@ def test_server_without_required_tls_fails(postgres: LabPostgres, database: obje
     ("name", "expected"), [(TLS_NAME, set()), ("another.test", {"certificate: not valid for this host"})]
 )
 def test_server_certificate_is_verified(
-    probed: LabPostgres, tls: tuple[Path, Path], tmp_path: Path, name: str, expected: set[str]
+    probe_server: LabPostgres, tls: tuple[Path, Path], tmp_path: Path, name: str, expected: set[str]
 ) -> None:
-    dsn = probed.address(DATABASE).replace("127.0.0.1", name) + f"?sslmode=verify-full&sslrootcert={tls[0]}"
-    kind = create_sql_read_client(SqlRequest(dsn, "run", ProbeAddress("127.0.0.1", probed.port)), NO_TUNNELS)
+    dsn = probe_server.address(DATABASE).replace("127.0.0.1", name) + f"?sslmode=verify-full&sslrootcert={tls[0]}"
+    kind = create_sql_read_client(SqlRequest(dsn, "run", ProbeAddress("127.0.0.1", probe_server.port)), NO_TUNNELS)
 
     async def scenario() -> list[ProbeResult]:
-        async with run_probes(tmp_path / "record", {"p": kind}, every=0.2, timeout=20.0) as probing:
-            return await probing.wait_for_outcome(FAILED if expected else OK, 1)
+        async with run_probes(tmp_path / "record", {"p": kind}, every=0.2, timeout=20.0) as probe_run:
+            return await probe_run.wait_for_outcome(FAILED if expected else OK, 1)
 
     results = asyncio.run(scenario())
     for prefix in expected:

@@ -30,9 +30,9 @@ def test_each_row_number_belongs_to_one_request(probes: list[tuple[Probe, bool]]
 def test_series_with_same_interval_are_staggered(probes: list[tuple[Probe, bool]], begin: float) -> None:
     series = build_timetables(probes, begin)
     for every in {timetable.every for timetable in series}:
-        firsts = [timetable.first for timetable in series if timetable.every == every]
-        assert len(firsts) == len(set(firsts))
-        assert all(begin - 1e-6 <= first < begin + every + 1e-6 for first in firsts)
+        first_times = [timetable.first for timetable in series if timetable.every == every]
+        assert len(first_times) == len(set(first_times))
+        assert all(begin - 1e-6 <= first < begin + every + 1e-6 for first in first_times)
 
 
 @given(st.floats(0, 10), st.sampled_from([0.02, 0.2, 1.0]), st.floats(0, 30))

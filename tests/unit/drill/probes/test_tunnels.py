@@ -30,10 +30,10 @@ USER = pwd.getpwuid(os.geteuid()).pw_name
 
 
 @pytest.fixture
-def node(box: BorgServer) -> Iterator[SshNode]:
+def node(borg_server: BorgServer) -> Iterator[SshNode]:
     """Yield a node with shell access."""
-    (box.directory / "authorized_keys").write_text(box.key.with_suffix(".pub").read_text())
-    settings = SshConfig(user=USER, key=box.key, known_hosts=box.known_hosts, port=box.port)
+    (borg_server.directory / "authorized_keys").write_text(borg_server.key.with_suffix(".pub").read_text())
+    settings = SshConfig(user=USER, key=borg_server.key, known_hosts=borg_server.known_hosts, port=borg_server.port)
     ssh_node = SshNode("w1", "127.0.0.1", settings)
     yield ssh_node
     ssh_node.close()
@@ -79,8 +79,8 @@ def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_pat
     assert {result.message for result in read_results(recorder.path, "t")} <= {"closed", "reset"}
 
 
-def test_tunnel_uses_first_reachable_node(node: SshNode, box: BorgServer) -> None:
-    silent = SshNode("w2", "127.0.0.1", SshConfig(user=USER, key=box.key, known_hosts=box.known_hosts, port=1))
+def test_tunnel_uses_first_reachable_node(node: SshNode, borg_server: BorgServer) -> None:
+    silent = SshNode("w2", "127.0.0.1", SshConfig(user=USER, key=borg_server.key, known_hosts=borg_server.known_hosts, port=1))
     with EchoServer() as target, TunnelPool() as tunnels:
         tunnels.open("db", [silent, node], *target.address)
         assert tunnels.addresses["db"] is not None

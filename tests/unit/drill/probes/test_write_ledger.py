@@ -47,11 +47,11 @@ def recorder(tmp_path: Path) -> Iterator[Recorder]:
 
 
 @pytest.fixture(params=["by address", "in its pod"])
-def either(request: pytest.FixtureRequest, probed: LabPostgres, lab_directory: Path) -> InstanceAccess:
+def access(request: pytest.FixtureRequest, probe_server: LabPostgres, lab_directory: Path) -> InstanceAccess:
     """Return access to the server, either by DSN or from inside its pod."""
     if request.param == "by address":
-        return by_dsn(probed.dsn(DATABASE))
-    return PodDatabase(LocalPod(probed, lab_directory / "probed" / "postgres"), "postgres", "main-db-1", DATABASE)
+        return by_dsn(probe_server.dsn(DATABASE))
+    return PodDatabase(LocalPod(probe_server, lab_directory / "probed" / "postgres"), "postgres", "main-db-1", DATABASE)
 
 
 def test_replica_that_is_not_streaming_is_reported(
@@ -67,13 +67,13 @@ def test_replica_that_is_not_streaming_is_reported(
 
 
 def test_ranges_and_duplicates_are_read_per_run_and_probe(
-    probed: LabPostgres, either: InstanceAccess, recorder: Recorder
+    probe_server: LabPostgres, access: InstanceAccess, recorder: Recorder
 ) -> None:
-    with probed.dsn(DATABASE).connect() as connection:
+    with probe_server.dsn(DATABASE).connect() as connection:
         for number in (0, 1, 2, 2, 7):
             connection.execute(ROW, (number,))
         connection.execute(f"insert into {TABLE} (run, probe, number) values ('other', 'w', 4), ('run', 'v', 5)")
-    row_sets = read_all_instances(recorder, "run", ["w", "v"], [LedgerInstance("main-db-1", either)], timeout=0)
+    row_sets = read_all_instances(recorder, "run", ["w", "v"], [LedgerInstance("main-db-1", access)], timeout=0)
     assert [(row_set.probe, row_set.instance, row_set.role) for row_set in row_sets] == [
         ("w", "main-db-1", "primary"),
         ("v", "main-db-1", "primary"),
@@ -83,12 +83,12 @@ def test_ranges_and_duplicates_are_read_per_run_and_probe(
     assert row_sets[1].ranges == ((5, 5),)
 
 
-def test_unreadable_instance_is_recorded_with_reason(probed: LabPostgres, recorder: Recorder) -> None:
+def test_unreadable_instance_is_recorded_with_reason(probe_server: LabPostgres, recorder: Recorder) -> None:
     unreachable = Dsn({"host": "127.0.0.1", "port": "1", "user": "postgres", "dbname": DATABASE}, "x")
     instances = [
         LedgerInstance("gone", by_dsn(unreachable)),
-        LedgerInstance("empty", by_dsn(probed.dsn("postgres"))),
-        LedgerInstance("there", by_dsn(probed.dsn(DATABASE))),
+        LedgerInstance("empty", by_dsn(probe_server.dsn("postgres"))),
+        LedgerInstance("there", by_dsn(probe_server.dsn(DATABASE))),
     ]
     row_sets = {
         row_set.instance: row_set for row_set in read_all_instances(recorder, "run", ["w"], instances, timeout=0)
@@ -98,9 +98,9 @@ def test_unreadable_instance_is_recorded_with_reason(probed: LabPostgres, record
     assert row_sets["there"].message == ""
 
 
-def test_unreachable_instance_is_retried(probed: LabPostgres, recorder: Recorder) -> None:
+def test_unreachable_instance_is_retried(probe_server: LabPostgres, recorder: Recorder) -> None:
     """Its kubelet may still be starting when the cluster looks healthy."""
-    access = by_dsn(probed.dsn(DATABASE))
+    access = by_dsn(probe_server.dsn(DATABASE))
     refusals = iter([SourceFailed("connection refused")])
 
     class Starting:
@@ -115,10 +115,10 @@ def test_unreachable_instance_is_retried(probed: LabPostgres, recorder: Recorder
     assert (rows.role, rows.message) == ("primary", "")
 
 
-def test_replica_is_read_only_after_catching_up(probed: LabPostgres, replica: Dsn, recorder: Recorder) -> None:
+def test_replica_is_read_only_after_catching_up(probe_server: LabPostgres, replica: Dsn, recorder: Recorder) -> None:
     """After the timeout, the rows of a lagging replica count as unknown, not as lost."""
-    instances = [LedgerInstance("one", by_dsn(probed.dsn(DATABASE))), LedgerInstance("two", by_dsn(replica))]
-    with replica.connect() as standby, probed.dsn(DATABASE).connect() as primary:
+    instances = [LedgerInstance("one", by_dsn(probe_server.dsn(DATABASE))), LedgerInstance("two", by_dsn(replica))]
+    with replica.connect() as standby, probe_server.dsn(DATABASE).connect() as primary:
         primary.execute(ROW, (0,))
         in_sync = read_all_instances(recorder, "run", ["w"], instances, timeout=30)
         assert [(row_set.role, row_set.ranges) for row_set in in_sync] == [

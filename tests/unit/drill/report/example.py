@@ -198,7 +198,7 @@ def kept() -> Verdict:
                 sum(write.outcome == OK for write in writes),
                 sum(write.outcome == FAILED for write in writes),
                 sum(write.outcome == UNKNOWN for write in writes),
-                unknown_done=2,
+                unknown_committed=2,
                 missing=(("main-db-1", 0), ("main-db-2", 0)),
             ),
         ),
@@ -226,7 +226,7 @@ def lost() -> Verdict:
 def invalid() -> Verdict:
     """Return a verdict with an unconfirmed fault."""
     verdict = kept()
-    faults = (replace(verdict.faults[0], observed=None, said="not seen within 20 s"),)
+    faults = (replace(verdict.faults[0], observed=None, message="not seen within 20 s"),)
     reasons = ("power-off of k3s-w2 could not be confirmed", "the prober was late: 41 ms at the 99th percentile")
     return replace(verdict, outcome=INVALID, reasons=reasons, faults=faults)
 
@@ -241,9 +241,9 @@ def nightly_verdicts() -> list[Verdict]:
         for index, factor in ((0, 1.0), (1, 1.7)):
             window = 14.0 if index == 0 and night >= 9 else series[index].window or 0.0
             outage = replace(series[index].outages[0], seconds=round(seconds * factor, 1))
-            beyond = round(outage.seconds - window, 3)
+            excess = round(outage.seconds - window, 3)
             series[index] = replace(
-                series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=beyond
+                series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=excess
             )
         worst = max(measured.beyond or 0.0 for measured in series[:2])
         outcome = EXCEEDED if worst > 0 and verdict.outcome == KEPT else verdict.outcome

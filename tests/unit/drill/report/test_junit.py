@@ -63,9 +63,9 @@ def _results(xml: str, kind: type[Error | Failure | Skipped]) -> list[str]:
     return [str(case.name) for case in _cases(xml) for result in case.result if isinstance(result, kind)]
 
 
-@pytest.mark.parametrize("made", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
-def test_xml_follows_schema_and_counts_agree(made: Verdict) -> None:
-    root = ET.fromstring(report_files.render_junit([made, made], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
+@pytest.mark.parametrize("verdict", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
+def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
+    root = ET.fromstring(report_files.render_junit([verdict, verdict], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
     _check_schema(root)
     suites = root.findall("testsuite")
     for suite in suites:

@@ -14,7 +14,7 @@ from tests.unit.drill.report import example
 
 _EVERY = 0.1
 _OUTCOMES = st.lists(st.sampled_from([OK, OK, OK, FAILED, UNKNOWN]), min_size=1, max_size=3 * timeline_rows.MAX_CELLS)
-_KINDS = (record.NODE_NOT_READY, record.POD_READY, record.NEW_PRIMARY, record.ENDPOINT_REMOVED, "what nobody knows")
+_KINDS = (record.NODE_NOT_READY, record.POD_READY, record.NEW_PRIMARY, record.ENDPOINT_REMOVED, "unknown kind")
 _SEVERITY = (OK, UNKNOWN, FAILED)
 _CHAR_WIDTH = 6.75
 

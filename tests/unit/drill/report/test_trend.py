@@ -42,7 +42,7 @@ def test_median_and_worst_use_last_five_valid_runs(runs: list[tuple[float, bool]
     random.shuffle(verdicts)  # type: ignore[attr-defined]  # hypothesis gives a random.Random
     line = trend.build_trend(example.SCENARIO, verdicts).lines[0]
     counted = [seconds for seconds, valid in runs if valid][-5:]
-    assert line.of == len(counted)
+    assert line.recent_runs == len(counted)
     assert line.median == (median(counted) if counted else None)
     assert line.worst == max(counted, default=None)
     assert [point.seconds for point in line.points] == [seconds for seconds, _ in runs]
@@ -171,4 +171,4 @@ def test_unfinished_outage_is_never_reported_as_passing() -> None:
     assert wording.verdict_headline(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
     assert wording.format_margin(verdict.series[0]) == "ongoing at the end"
     assert not wording.list_requirements(verdict)[0].met
-    assert not trend.build_trend(verdict.scenario, [verdict]).lines[0].points[0].kept
+    assert not trend.build_trend(verdict.scenario, [verdict]).lines[0].points[0].within_window

@@ -34,11 +34,11 @@ def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     series = replace(verdict.series[0], probe=name, where=EVIL, outages=outages, longest=24.3, beyond=9.3)
     faults = [
         replace(
-            verdict.faults[0], target=EVIL * 3, sent=30.0 + 40 * number, undone=60.0 + 40 * number if number else None
+            verdict.faults[0], target=EVIL * 3, sent=30.0 + 40 * number, reverted=60.0 + 40 * number if number else None
         )
         for number in range(3)
     ]
-    faults.append(replace(faults[0], sent=None, acknowledged=None, observed=None, undone=None))
+    faults.append(replace(faults[0], sent=None, acknowledged=None, observed=None, reverted=None))
     crowd = [ClusterEvent(34.0 + number, record.POD_DELETED, f"{EVIL}/{'y' * 60}-{number}") for number in range(100)]
     crowd += [ClusterEvent(40.0 + number, record.NEW_PRIMARY, EVIL, {"to": EVIL}) for number in range(9)]
     entries = [entry for entry in example.entries() if getattr(entry, "probe", "") != example.PAGE.name]
@@ -60,12 +60,12 @@ def _entries_with_prediction(predicted: dict[str, Any]) -> list[RecordEntry]:
     ]
 
 
-@pytest.mark.parametrize("made", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
-def test_page_is_self_contained_and_shows_all_figures(made: Verdict) -> None:
-    parsed = html_checks.self_contained(verdict_page.render_verdict_page(made, example.entries()))
+@pytest.mark.parametrize("verdict", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
+def test_page_is_self_contained_and_shows_all_figures(verdict: Verdict) -> None:
+    parsed = html_checks.self_contained(verdict_page.render_verdict_page(verdict, example.entries()))
     text = " ".join(" ".join(parsed.texts).split())
     for expected in (
-        made.outcome,
+        verdict.outcome,
         "14.2 ± 0.1 s",
         "77 of 1500",
         "17.0 ± 5.0 s",
@@ -92,7 +92,7 @@ def test_verdict_is_rendered_without_record() -> None:
 
 
 def test_drill_without_faults_or_probes_is_rendered() -> None:
-    verdict = replace(example.invalid(), faults=(), happened=(), series=(), ledgers=(), expect=(), hold=(), ended=0.0)
+    verdict = replace(example.invalid(), faults=(), recoveries=(), series=(), ledgers=(), expect=(), hold=(), ended=0.0)
     assert "invalid" in html_checks.self_contained(verdict_page.render_verdict_page(verdict, [])).texts
 
 
@@ -108,29 +108,29 @@ def test_page_for_30000_requests_stays_below_200_kb() -> None:
 
 def test_charts_have_accessible_titles() -> None:
     verdict = example.kept()
-    pictures = [
+    charts = [
         timeline.render_timeline(verdict, example.entries()),
         verdict_page.render_breakdowns(verdict_page.build_breakdowns(verdict, {})),
     ]
-    for picture in (ET.fromstring(svg) for svg in pictures):  # noqa: S314 - our own SVG
-        assert picture.get("role") == "img"
-        ids = {element.get("id") for element in picture.iter() if element.get("id")}
-        assert set(str(picture.get("aria-labelledby")).split()) <= ids
+    for chart in (ET.fromstring(svg) for svg in charts):  # noqa: S314 - our own SVG
+        assert chart.get("role") == "img"
+        ids = {element.get("id") for element in chart.iter() if element.get("id")}
+        assert set(str(chart.get("aria-labelledby")).split()) <= ids
         shapes = [
             element
-            for element in picture.iter("g")
+            for element in chart.iter("g")
             if str(element.get("class")).split()[0] in {"strip", "seen", "piece"}
         ]
-        shapes += [element for element in picture.iter("rect") if element.get("class") == "outage"]
+        shapes += [element for element in chart.iter("rect") if element.get("class") == "outage"]
         assert shapes
         assert all(element.findtext("title") for element in shapes)
 
 
 def test_outcomes_differ_in_height_as_well_as_color() -> None:
-    picture = ET.fromstring(timeline.render_timeline(example.kept(), example.entries()))  # noqa: S314 - our own SVG
+    chart = ET.fromstring(timeline.render_timeline(example.kept(), example.entries()))  # noqa: S314 - our own SVG
     heights = {
         str(element.get("class")): str(element.get("d")).split("v")[1].split("h")[0]
-        for element in picture.iter("path")
+        for element in chart.iter("path")
         if element.get("class") in {"ok", "unknown", "failed"}
     }
     assert len(set(heights.values())) == 3
@@ -138,14 +138,14 @@ def test_outcomes_differ_in_height_as_well_as_color() -> None:
 
 def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
     verdict, busy = example.kept(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
-    series = [replace(series, not_asked=1) if series.session else series for series in verdict.series]
+    series = [replace(series, skipped=1) if series.session else series for series in verdict.series]
     rendered = verdict_page.render_verdict_page(replace(verdict, series=tuple(series)), [*example.entries(), busy])
     assert '<i class="skipped"></i>skipped: session busy' in rendered
     assert ", 1 skipped" in rendered
     assert '<path class="skipped"' in rendered
     lines = [path.count("M") for path in re.findall(r'class="latency" d="([^"]*)"', rendered)]
     baseline = re.findall(r'class="latency" d="([^"]*)"', verdict_page.render_verdict_page(verdict, example.entries()))
-    assert lines == [path.count("M") for path in baseline], "the line of latency has no hole for it"
+    assert lines == [path.count("M") for path in baseline], "the latency line has no gap"
     assert "skipped" not in verdict_page.render_verdict_page(verdict, example.entries()).partition("</style>")[2]
 
 

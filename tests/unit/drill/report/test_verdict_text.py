@@ -23,7 +23,7 @@ EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
 
 
 @pytest.mark.parametrize(
-    ("made", "first"),
+    ("verdict", "first"),
     [
         (
             example.kept(),
@@ -40,29 +40,29 @@ EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
         ),
     ],
 )
-def test_first_line_summarizes_verdict(made: Verdict, first: str) -> None:
-    assert verdict_text.render_verdict(made)[0] == first
+def test_first_line_summarizes_verdict(verdict: Verdict, first: str) -> None:
+    assert verdict_text.render_verdict(verdict)[0] == first
 
 
 def test_report_shows_all_figures() -> None:
     lines = verdict_text.render_verdict(example.kept())
-    squeezed = [" ".join(line.split()) for line in lines]
-    assert "page/docfast.example 15 s 14.2 ± 0.1 s kept by 0.8 s 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in squeezed
-    assert "control – no outage not judged 0 of 750 17 ms 23 ms –" in squeezed
-    assert "power-off k3s-w2 +0.0 s +0.4 s +1.2 s +65.0 s" in squeezed
-    assert "main-db-2 promoted 17.9 s after the fault" in squeezed
-    assert "sql-write/main-db promotion +16.1 s 1.8 s main-db-2 promoted" in squeezed
+    normalized = [" ".join(line.split()) for line in lines]
+    assert "page/docfast.example 15 s 14.2 ± 0.1 s kept by 0.8 s 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in normalized
+    assert "control – no outage not judged 0 of 750 17 ms 23 ms –" in normalized
+    assert "power-off k3s-w2 +0.0 s +0.4 s +1.2 s +65.0 s" in normalized
+    assert "main-db-2 promoted 17.9 s after the fault" in normalized
+    assert "sql-write/main-db promotion +16.1 s 1.8 s main-db-2 promoted" in normalized
     assert (
         "writes of sql-write/main-db: 1262 acknowledged, 228 failed, 10 unknown (2 of them committed); none lost"
-        in squeezed
+        in normalized
     )
     assert any(line.startswith("note: CloudNativePG is a stand-in") for line in lines)
 
 
 def test_unmet_expectation_is_reported() -> None:
-    verdict = replace(example.kept(), happened=(), outcome=EXCEEDED, reasons=("nobody was promoted.",))
+    verdict = replace(example.kept(), recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
     lines = verdict_text.render_verdict(verdict)
-    assert lines[0] == "exceeded: nobody was promoted"
+    assert lines[0] == "exceeded: no replica was promoted"
     assert "not met: promoted: not observed" in lines
 
 
@@ -75,9 +75,9 @@ def test_unchecked_writes_are_not_reported_as_safe() -> None:
 def test_control_characters_are_escaped() -> None:
     verdict = example.kept()
     series = (replace(verdict.series[0], probe=EVIL, where=EVIL), *verdict.series[1:])
-    faults = (replace(verdict.faults[0], target=EVIL, said=EVIL),)
-    happened = (replace(verdict.happened[0], who=EVIL),)
-    evil = replace(verdict, title=EVIL, series=series, faults=faults, happened=happened, notes=(EVIL,), cluster=EVIL)
+    faults = (replace(verdict.faults[0], target=EVIL, message=EVIL),)
+    events = (replace(verdict.recoveries[0], subject=EVIL),)
+    evil = replace(verdict, title=EVIL, series=series, faults=faults, recoveries=events, notes=(EVIL,), cluster=EVIL)
     total = SuiteResult(EVIL, (evil,), (SkippedScenario(EVIL, EVIL),))
     for line in (*verdict_text.render_verdict(evil), *verdict_text.render_suite(total)):
         assert line.isprintable()
@@ -113,7 +113,7 @@ def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: st
 def test_scenario_that_did_not_run_invalidates_suite() -> None:
     total = SuiteResult("nightly", (example.kept(),), (SkippedScenario("disk-full", "no verified backup"),))
     assert (total.outcome, total.exit_code) == (INVALID, 22)
-    assert total.as_json()["unrun"] == [{"scenario": "disk-full", "why": "no verified backup"}]
+    assert total.as_json()["not_run"] == [{"scenario": "disk-full", "reason": "no verified backup"}]
     assert any(
         line.split() == ["disk-full", "not", "run", "–", "no", "verified", "backup"]
         for line in verdict_text.render_suite(total)

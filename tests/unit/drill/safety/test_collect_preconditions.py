@@ -64,7 +64,7 @@ def test_unverified_newer_point_is_ignored() -> None:
 
 def test_partially_verified_point_counts_only_for_verified_sources() -> None:
     both = [source(), source("database/other")]
-    old, new = point(NOON - 9 * HOUR, both, verified="checksums"), point(NOON, both, verified="restored", taken=(0,))
+    old, new = point(NOON - 9 * HOUR, both, verified="checksums"), point(NOON, both, verified="restored", verified_indexes=(0,))
     assert verified_backup_age(make_catalog(old, new), None).created == NOON - 9 * HOUR
     assert "database/other has no verified recovery point" in verified_backup_age(make_catalog(new), None).error
 
@@ -129,7 +129,7 @@ def test_unfinished_restore_is_detected_by_suspended_workloads() -> None:
     (message,) = unfinished_restores({DEPLOYMENT: [suspend(obj) for obj in objects], POOLER: []})
     assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 1 more")
     (refusal,) = find_refusals(Drill("d", "", 1.0, (), (), 3, 60.0), Preconditions(NOON, lab=True, restores=(message,)))
-    assert (refusal.name, refusal.may_be_forced) == ("restoring", True)
+    assert (refusal.name, refusal.forceable) == ("restoring", True)
 
 
 def node(name: str, *conditions: tuple[str, str], etcd: bool = True) -> dict[str, Any]:
@@ -163,7 +163,7 @@ def pod(name: str, node_name: str, app: str, **metadata: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("selector", "where"),
+    ("selector", "pods_by_node"),
     [
         ({"matchLabels": {"app": "web"}}, {"w1": 2, "w2": 1}),
         ({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["web"]}]}, {"w2": 1}),
@@ -171,7 +171,7 @@ def pod(name: str, node_name: str, app: str, **metadata: Any) -> dict[str, Any]:
         (None, {}),
     ],
 )
-def test_budget_counts_evictable_pods_per_node(selector: dict[str, Any] | None, where: dict[str, int]) -> None:
+def test_budget_counts_evictable_pods_per_node(selector: dict[str, Any] | None, pods_by_node: dict[str, int]) -> None:
     manifest = {
         "metadata": {"namespace": "a", "name": "web"},
         "spec": {"selector": selector},
@@ -190,7 +190,7 @@ def test_budget_counts_evictable_pods_per_node(selector: dict[str, Any] | None, 
         pod("9", "w2", "web", annotations={"kubernetes.io/config.mirror": "x"}),
     ]
     parsed = parse_budget(manifest, pods)
-    assert (parsed.name, parsed.allowed, parsed.pods) == ("a/web", 1, where)
+    assert (parsed.name, parsed.allowed, parsed.pods) == ("a/web", 1, pods_by_node)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_clusters_with_asynchronous_replicas_are_found() -> None:
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryApi]:
+def api_server() -> Iterator[MemoryApi]:
     """Serve an API that has only Leases."""
     with memory_api() as api:
         api.resources = [LEASES]
@@ -256,7 +256,7 @@ def unreachable_catalog() -> Catalog:
 
 
 def collect_for_test(
-    memory: MemoryApi,
+    api_server: MemoryApi,
     drills: DrillsConfig,
     catalog: Callable[[], Catalog],
     *,
@@ -272,22 +272,22 @@ def collect_for_test(
         assessments=(),
         objects={NODE: nodes},
         problems=(),
-        api=connect(memory.access, FAIL_FAST_LIMITS),
+        api=connect(api_server.access, FAIL_FAST_LIMITS),
         read_catalog=catalog,
         holder=holder,
     )
 
 
-def test_backup_age_is_checked_outside_labs_or_with_explicit_limit(memory: MemoryApi) -> None:
+def test_backup_age_is_checked_outside_labs_or_with_explicit_limit(api_server: MemoryApi) -> None:
     load_catalog = partial(make_catalog, point(verified="checksums"))
-    assert collect_for_test(memory, DrillsConfig(), forbidden_catalog, lab=True).backup == BackupAge()
-    assert collect_for_test(memory, DrillsConfig(backup_limit=60.0), load_catalog, lab=True).backup == BackupAge(
+    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).backup == BackupAge()
+    assert collect_for_test(api_server, DrillsConfig(backup_limit=60.0), load_catalog, lab=True).backup == BackupAge(
         NOON, limit=60.0
     )
-    assert collect_for_test(memory, DrillsConfig(), load_catalog, lab=False).backup == BackupAge(
+    assert collect_for_test(api_server, DrillsConfig(), load_catalog, lab=False).backup == BackupAge(
         NOON, limit=BACKUP_LIMIT
     )
-    assert collect_for_test(memory, DrillsConfig(), unreachable_catalog, lab=False).backup == BackupAge(
+    assert collect_for_test(api_server, DrillsConfig(), unreachable_catalog, lab=False).backup == BackupAge(
         error="the box does not answer", limit=BACKUP_LIMIT
     )
 
@@ -302,28 +302,28 @@ def test_affected_watchdog_is_recognized_by_name_or_address(watchdog: str | None
 
 
 @pytest.mark.parametrize("watchdog", ["w1", "10.0.0.3", "198.51.100.3"])
-def test_watchdog_address_is_resolved_to_node_name(memory: MemoryApi, watchdog: str) -> None:
+def test_watchdog_address_is_resolved_to_node_name(api_server: MemoryApi, watchdog: str) -> None:
     addresses = [{"type": "InternalIP", "address": "10.0.0.3"}, {"type": "ExternalIP", "address": "198.51.100.3"}]
     node = {"metadata": {"name": "w1"}, "status": {"addresses": addresses}}
     assert (
-        collect_for_test(memory, DrillsConfig(watchdog=watchdog), forbidden_catalog, lab=True, nodes=[node]).watchdog
+        collect_for_test(api_server, DrillsConfig(watchdog=watchdog), forbidden_catalog, lab=True, nodes=[node]).watchdog
         == "w1"
     )
     assert (
-        collect_for_test(memory, DrillsConfig(watchdog="local"), forbidden_catalog, lab=True, nodes=[node]).watchdog
+        collect_for_test(api_server, DrillsConfig(watchdog="local"), forbidden_catalog, lab=True, nodes=[node]).watchdog
         == "local"
     )
 
 
-def test_own_lease_is_not_a_conflict(memory: MemoryApi) -> None:
+def test_own_lease_is_not_a_conflict(api_server: MemoryApi) -> None:
     with acquire_lease(
-        connect(memory.access, FAIL_FAST_LIMITS), "drill", timing=LeaseTiming(poll_interval=0.02)
-    ) as held:
+        connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=LeaseTiming(poll_interval=0.02)
+    ) as lease:
         assert (
-            collect_for_test(memory, DrillsConfig(), forbidden_catalog, lab=True, holder=held.identity).lease_holder
+            collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True, holder=lease.identity).lease_holder
             is None
         )
-        other = collect_for_test(memory, DrillsConfig(), forbidden_catalog, lab=True).lease_holder
+        other = collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).lease_holder
         assert other is not None
-        assert other.holder == held.identity
-    assert collect_for_test(memory, DrillsConfig(), forbidden_catalog, lab=True).lease_holder is None
+        assert other.holder == lease.identity
+    assert collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).lease_holder is None

@@ -16,8 +16,10 @@ from drkit.common.errors import UsageError
 from drkit.drill.cluster_health import HealthProblem
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
-from drkit.drill.safety import refusals as reasons
 from drkit.drill.safety.refusals import (
+    ALL,
+    ASYNCHRONOUS,
+    BUDGET,
     FORCEABLE,
     NOT_FORCEABLE,
     BackupAge,
@@ -54,7 +56,7 @@ def refusal_message(planned: Drill, facts: Preconditions, *prepared: FaultAssess
     """Return the message of the only refusal."""
     hits = prepared or tuple(FaultAssessment(affected_nodes=(injection.target,)) for injection in planned.injections)
     (refusal,) = find_refusals(planned, replace(facts, assessments=hits))
-    return refusal.sentence
+    return refusal.message
 
 
 def test_single_worker_fault_in_healthy_lab_is_allowed() -> None:
@@ -113,8 +115,8 @@ def test_unreachable_service_is_refused_even_with_force() -> None:
 
 
 def test_held_lease_is_reported_with_operation_and_start_time() -> None:
-    held = LeaseHolder("host-1", "drill other", "2026-03-01T11:00:00Z", "2026-03-01T11:59:59Z")
-    message = refusal_message(single_fault(), replace(HEALTHY_LAB, lease_holder=held))
+    lease = LeaseHolder("host-1", "drill other", "2026-03-01T11:00:00Z", "2026-03-01T11:59:59Z")
+    message = refusal_message(single_fault(), replace(HEALTHY_LAB, lease_holder=lease))
     assert "drill other" in message
     assert "2026-03-01T11:00:00Z" in message
 
@@ -124,7 +126,7 @@ def test_running_restore_is_refused_unless_forced() -> None:
         HEALTHY_LAB, restores=("target spare, by process 7",), assessments=(FaultAssessment(affected_nodes=("w1",)),)
     )
     refused = find_refusals(single_fault(), facts)
-    assert [(refusal.name, refusal.sentence) for refusal in refused] == [
+    assert [(refusal.name, refusal.message) for refusal in refused] == [
         ("restoring", "a restore is in progress: target spare, by process 7")
     ]
     assert blocking_refusals(refused, ["restoring"]) == ()
@@ -142,7 +144,7 @@ def test_unhealthy_cluster_is_refused_with_first_problems() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "unwell", "members", "refused"),
+    ("fault", "unhealthy", "members", "refused"),
     [
         ("isolate", (), SERVERS, False),
         ("isolate", ("s2",), SERVERS, True),
@@ -157,10 +159,10 @@ def test_unhealthy_cluster_is_refused_with_first_problems() -> None:
     ],
 )
 def test_fault_must_preserve_etcd_quorum(
-    fault: str, unwell: tuple[str, ...], members: tuple[EtcdMemberHealth, ...], refused: bool
+    fault: str, unhealthy: tuple[str, ...], members: tuple[EtcdMemberHealth, ...], refused: bool
 ) -> None:
     """A single-member cluster is exempt, because it has no majority to lose."""
-    current = tuple(EtcdMemberHealth(member.name, member.name not in unwell) for member in members)
+    current = tuple(EtcdMemberHealth(member.name, member.name not in unhealthy) for member in members)
     assert refusal_names(single_fault(fault, "s1"), replace(HEALTHY_LAB, members=current)) == ["quorum"] * refused
 
 
@@ -177,7 +179,7 @@ def test_overlapping_server_faults_count_together_for_quorum() -> None:
     both = drill(("isolate", "s1", 0, 30), ("restart-service", "s2", 10, 5))
     assert refusal_names(both, HEALTHY_LAB) == ["quorum", "several-nodes"]
     assert "without s1, s2 there are 1 healthy members left of 3, and 2 are needed" in next(
-        refusal.sentence for refusal in find_refusals(both, replace(HEALTHY_LAB, assessments=_hits(both)))
+        refusal.message for refusal in find_refusals(both, replace(HEALTHY_LAB, assessments=_hits(both)))
     )
 
 
@@ -238,7 +240,7 @@ def test_overlap_detection_matches_second_by_second_simulation(faults: list[tupl
 
 
 @pytest.mark.parametrize(
-    ("backup", "told"),
+    ("backup", "message"),
     [
         (BackupAge(), None),
         (BackupAge(NOON - timedelta(hours=26), limit=26 * 3600), None),
@@ -248,11 +250,11 @@ def test_overlap_detection_matches_second_by_second_simulation(faults: list[tupl
         (BackupAge(error="the vault does not answer"), None),
     ],
 )
-def test_old_or_missing_backup_is_refused_if_limit_is_set(backup: BackupAge, told: str | None) -> None:
+def test_old_or_missing_backup_is_refused_if_limit_is_set(backup: BackupAge, message: str | None) -> None:
     facts = replace(HEALTHY_LAB, backup=backup)
-    assert refusal_names(single_fault(), facts) == ([] if told is None else ["backup-age"])
-    if told is not None:
-        assert told in refusal_message(single_fault(), facts)
+    assert refusal_names(single_fault(), facts) == ([] if message is None else ["backup-age"])
+    if message is not None:
+        assert message in refusal_message(single_fault(), facts)
 
 
 def test_drill_outside_allowed_hours_is_refused() -> None:
@@ -292,13 +294,13 @@ def test_budget_that_blocks_drain_is_a_warning() -> None:
         single_fault("drain"),
         replace(HEALTHY_LAB, budgets=(satisfied, blocking), assessments=(FaultAssessment(affected_nodes=("w1",)),)),
     )
-    assert (refusal.name, refusal.warns) == ("disruption-budget", True)
-    assert "a/broken allows 0 disruptions and covers 2 pods on the node" in refusal.sentence
+    assert (refusal.name, refusal.is_warning) == ("disruption-budget", True)
+    assert "a/broken allows 0 disruptions and covers 2 pods on the node" in refusal.message
     assert blocking_refusals([refusal], ()) == overridden_refusals([refusal], FORCEABLE) == ()
     assert refusal_names(single_fault(), replace(HEALTHY_LAB, budgets=(blocking,))) == []
 
 
-ALL_REFUSALS = [Refusal(name, "", may_be_forced=name in FORCEABLE) for name in (*FORCEABLE, *NOT_FORCEABLE)]
+ALL_REFUSALS = [Refusal(name, "", forceable=name in FORCEABLE) for name in (*FORCEABLE, *NOT_FORCEABLE)]
 
 
 @given(found=st.lists(st.sampled_from(ALL_REFUSALS)), forced=st.sets(st.sampled_from(FORCEABLE)))
@@ -308,7 +310,7 @@ def test_force_overrides_only_named_refusals(found: list[Refusal], forced: set[s
         found, key=lambda refusal: refusal.name
     )
     assert {refusal.name for refusal in waived} <= forced
-    assert not any(refusal.may_be_forced and refusal.name in forced for refusal in remaining)
+    assert not any(refusal.forceable and refusal.name in forced for refusal in remaining)
 
 
 def test_asynchronous_replication_of_affected_primary_is_a_warning() -> None:
@@ -319,13 +321,13 @@ def test_asynchronous_replication_of_affected_primary_is_a_warning() -> None:
         asynchronous={"shop/db": "w2", "postgres/main-db": "w1"},
     )
     (refusal,) = find_refusals(planned, facts)
-    assert (refusal.name, refusal.warns) == ("asynchronous", True)
-    assert refusal.sentence.startswith("postgres/main-db acknowledges")
+    assert (refusal.name, refusal.is_warning) == ("asynchronous", True)
+    assert refusal.message.startswith("postgres/main-db acknowledges")
     assert find_refusals(replace(planned, expect=()), facts) == ()
     assert find_refusals(replace(planned, hold=()), facts) == ()
 
 
-@pytest.mark.parametrize("name", [*NOT_FORCEABLE, reasons.BUDGET, reasons.ASYNCHRONOUS, "nonsense", ""])
+@pytest.mark.parametrize("name", [*NOT_FORCEABLE, BUDGET, ASYNCHRONOUS, "nonsense", ""])
 def test_unknown_or_unforceable_name_is_a_usage_error(name: str) -> None:
     with pytest.raises(UsageError) as caught:
         check_forceable(["quorum", name])
@@ -333,9 +335,9 @@ def test_unknown_or_unforceable_name_is_a_usage_error(name: str) -> None:
 
 
 def test_all_forceable_names_are_accepted() -> None:
-    check_forceable([*FORCEABLE, reasons.ALL])
+    check_forceable([*FORCEABLE, ALL])
 
 
 def test_refusal_names_are_unique() -> None:
-    all_names: list[Any] = [*FORCEABLE, *NOT_FORCEABLE, reasons.BUDGET, reasons.ASYNCHRONOUS]
+    all_names: list[Any] = [*FORCEABLE, *NOT_FORCEABLE, BUDGET, ASYNCHRONOUS]
     assert len(set(all_names)) == len(all_names)

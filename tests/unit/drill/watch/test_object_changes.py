@@ -315,7 +315,7 @@ def test_target_with_unknown_status_is_not_healthy() -> None:
 
 
 @given(
-    thing=st.recursive(
+    obj=st.recursive(
         st.none() | st.booleans() | st.integers() | st.text(max_size=5),
         lambda inner: (
             st.lists(inner, max_size=3)
@@ -330,6 +330,6 @@ def test_target_with_unknown_status_is_not_healthy() -> None:
         max_leaves=12,
     )
 )
-def test_malformed_objects_are_tolerated(thing: Any) -> None:
+def test_malformed_objects_are_tolerated(obj: Any) -> None:
     for view in (node_view, pod_view, slice_view, postgres_view):
-        view(thing if isinstance(thing, dict) else {})
+        view(obj if isinstance(obj, dict) else {})

@@ -117,12 +117,12 @@ def test_every_kind_is_watched(api: MemoryApi, tmp_path: Path) -> None:
 def test_interrupted_watch_resumes_and_reports_missed_changes(api: MemoryApi, tmp_path: Path) -> None:
     with run_watcher(tmp_path, [api]) as log:
         until(lambda: len(api.watches) == len(WATCHED_KINDS))
-        began = time.monotonic()
+        started = time.monotonic()
         api.cut_watches()
         with api.lock:  # change the node without a watch event
             api.objects[NODES.path] = [node(ready=False)]
         event = log.wait(record.NODE_NOT_READY)
-        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - began + watcher.PING_SECONDS + 1
+        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - started + watcher.PING_SECONDS + 1
 
 
 def test_unresponsive_api_is_reported_lost_and_recovered(
@@ -139,10 +139,10 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
         with api.lock:
             api.objects[NODES.path] = [node(ready=False)]
         api.responsive.set()
-        back = log.wait(record.API_RESTORED)
+        restored = log.wait(record.API_RESTORED)
         event = log.wait(record.NODE_NOT_READY)
         assert float(event.details[record.WITHIN]) >= event.at - lost.at
-        assert event.at - back.at < 1.0 + 1.0  # allow for a slow listing on a busy host
+        assert event.at - restored.at < 1.0 + 1.0  # allow for a slow listing on a busy host
         api.put(NODES, node(ready=True))
         assert record.WITHIN not in log.wait(record.NODE_READY).details
 

@@ -1,5 +1,5 @@
-// What a lab's cluster needs in every pod and volume: a process that only waits, and the two steps of local-path's
-// helper pod, which otherwise wants an image with a shell.
+// The pause process of every pod, and the setup and teardown commands of local-path's helper pod, which would
+// otherwise need an image with a shell.
 package main
 
 import (
@@ -25,7 +25,7 @@ func setUp(directory string) error {
 	if err := os.MkdirAll(directory, 0o777); err != nil {
 		return err
 	}
-	// The mask of the process does not concern chmod: any user of a pod may write, as with local-path's own script.
+	// Chmod ignores the umask. Every user of a pod may write, as with local-path's own script.
 	return os.Chmod(directory, 0o777)
 }
 
