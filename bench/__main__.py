@@ -27,7 +27,7 @@ from bench import (
     point_in_time,
     probes,
 )
-from bench.backup_tools import BORGMATIC, ROOT, install_borgmatic, run
+from bench.backup_tools import BORGMATIC_VERSION, ROOT, install_borgmatic, run
 from bench.figures import RESULTS, Figure, Results, describe_machine, print_table, save_report
 from bench.testbed import SETTINGS, Testbed, borg, start_testbed
 from drkit import __version__
@@ -137,7 +137,7 @@ def _versions(testbed: Testbed) -> dict[str, str]:
     return {
         "drkit": __version__,
         "borg": run([borg(), "--version"], testbed.environment("manual")).split()[-1],
-        "borgmatic": BORGMATIC,
+        "borgmatic": BORGMATIC_VERSION,
         "pg_dump": run([testbed.client("pg_dump"), "--version"], testbed.environment("manual")).split()[2],
     }
 

@@ -11,7 +11,7 @@ from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.cluster.manifests import read_export
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 
 
 def main() -> None:
@@ -20,7 +20,7 @@ def main() -> None:
     details = json.loads(Path(sys.argv[3]).read_text(encoding="utf-8"))
     with (
         Path(sys.argv[2]).open("rb") as archive,
-        gather(read_export.read_raw_objects(archive.read, details)) as objects,
+        spool_objects(read_export.read_raw_objects(archive.read, details)) as objects,
     ):
         print(apply(api, objects).applied)
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bench.meter import Measurement, Pipeline
 
 
-BORGMATIC = "2.1.10"
+BORGMATIC_VERSION = "2.1.10"
 ROOT = Path(__file__).parent.parent
 _VENV = ROOT / "build" / "bench-venv"
 _ENCRYPTION = "repokey-blake2"
@@ -238,7 +238,7 @@ class DumpOnly:
     def backup(self) -> Measurement:
         env = {**self.testbed.environment("manual"), **self.testbed.libpq()}
         argv = [self.testbed.client("pg_dump"), "-Fc", "-Z0"]
-        jobs = [(Program([*argv, database], env, discard=True),) for database in DATABASES]
+        jobs = [(Program([*argv, database], env, discard_stdout=True),) for database in DATABASES]
         return self.testbed.meter.run(jobs, self.testbed.directory)
 
     def check(self, expected_sizes: dict[str, int]) -> None:
@@ -261,8 +261,8 @@ def install_borgmatic() -> None:
     version_script = "from importlib.metadata import version; print(version('borgmatic'))"
     if python.exists():
         result = subprocess.run([str(python), "-c", version_script], check=False, capture_output=True, text=True)
-        if result.stdout.strip() == BORGMATIC:
+        if result.stdout.strip() == BORGMATIC_VERSION:
             return
-    print(f"installing borgmatic {BORGMATIC} into build/{_VENV.name}", file=sys.stderr)
+    print(f"installing borgmatic {BORGMATIC_VERSION} into build/{_VENV.name}", file=sys.stderr)
     subprocess.run([sys.executable, "-m", "venv", "--clear", str(_VENV)], check=True)
-    subprocess.run([str(python), "-m", "pip", "install", "--quiet", f"borgmatic=={BORGMATIC}"], check=True)
+    subprocess.run([str(python), "-m", "pip", "install", "--quiet", f"borgmatic=={BORGMATIC_VERSION}"], check=True)

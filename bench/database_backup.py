@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 FIRST, UNCHANGED, CHANGED = "first run", "unchanged", "1 % changed"
-CREATED = "init_seconds"
+_INIT_SECONDS = "init_seconds"
 _BASELINE, _BASELINE_TARGET = "baseline", 1.05
 _TARGETS = {FIRST: 0.9, UNCHANGED: 0.85, CHANGED: 0.9}
 _OWN_MEMORY_MEGABYTES = 200
@@ -76,7 +76,7 @@ def _measure_backup(
 ) -> None:
     testbed.checkpoint()
     measured = tool.backup()
-    results.add(state, tool.name, measured, **({CREATED: round(init_seconds, 4)} if init_seconds else {}))
+    results.add(state, tool.name, measured, **({_INIT_SECONDS: round(init_seconds, 4)} if init_seconds else {}))
     tool.check(expected_sizes)
 
 
@@ -109,7 +109,7 @@ def _ratios_including_init(results: Results) -> list[Figure]:
     for compression in compressions():
         against = f"borgmatic {compression}"
         borgmatic_seconds = [
-            record["seconds"] + record[CREATED]
+            record["seconds"] + record[_INIT_SECONDS]
             for record in results.raw
             if (record["case"], record.get("tool")) == (FIRST, against)
         ]

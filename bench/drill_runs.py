@@ -24,9 +24,9 @@ from bench.backup_tools import ROOT, run
 from bench.labs import DRKIT
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
-from drkit.drill.report import report_files
+from drkit.drill import history
 from drkit.drill.report.trend import RECENT_RUNS
-from drkit.drill.scenario.scenario_files import bundled_dir
+from drkit.drill.scenario_files import bundled_dir
 from drkit.drill.verdict import EXIT_CODES
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class DrillWorker:
 
     name: str
     queue: DrillQueue
-    failed: str = ""
+    error: str = ""
 
     @property
     def _state(self) -> Path:
@@ -152,7 +152,7 @@ class DrillWorker:
             while case := self.queue.take():
                 self._run_in_new_lab(case)
         except DrkitError as error:
-            self.failed = f"{self.name}: {error.message}"
+            self.error = f"{self.name}: {error.message}"
         finally:
             self.queue.wait_for_labs(ready=False)
 
@@ -184,7 +184,7 @@ class DrillWorker:
         run([DRKIT, "lab", "balancer", "--name", self.name, *checks], env)
         started = time.monotonic()
         directory = self._state / "drkit" / "drills"
-        before = {verdict.run for verdict in report_files.read_verdicts(directory)[0]}
+        before = {verdict.run for verdict in history.read_verdicts(directory)[0]}
         argv = [DRKIT, "drill", "run", case.scenario, "--config", config]
         try:
             result = process.run(argv, deadline=_DRILL_SECONDS, env=env)
@@ -195,7 +195,7 @@ class DrillWorker:
             has_verdict, message = result.status in EXIT_CODES.values(), process.tail(result.stderr)
         except process.DeadlineExceeded as error:
             has_verdict, message = False, str(error)
-        verdicts = [verdict for verdict in report_files.read_verdicts(directory)[0] if verdict.run not in before]
+        verdicts = [verdict for verdict in history.read_verdicts(directory)[0] if verdict.run not in before]
         self.queue.complete(case, verdicts, self.name)
         message = verdicts[-1].outcome if verdicts else message
         seconds = time.monotonic() - started
@@ -241,7 +241,7 @@ def main() -> int:
         if time.monotonic() > deadline:
             queue.stopped.set()
         time.sleep(1)
-    failed = [worker.failed for worker in workers if worker.failed]
+    failed = [worker.error for worker in workers if worker.error]
     print("\n".join(failed), file=sys.stderr)
     return int(bool(failed))
 

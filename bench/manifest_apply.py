@@ -104,16 +104,16 @@ def _apply_with_raw_requests(testbed: Testbed, files: _ExportFiles) -> Measureme
         return _run_module(testbed, plane, "bench.apply_bare", str(plane.kubeconfig), str(files.lines))
 
 
-def _run_module(testbed: Testbed, plane: ControlPlane, *words: str) -> Measurement:
+def _run_module(testbed: Testbed, plane: ControlPlane, *arguments: str) -> Measurement:
     env = {**testbed.environment("apply"), "PYTHONPATH": str(ROOT)}
-    return _run(testbed, plane, Program([sys.executable, "-m", *words], env))
+    return _run(testbed, plane, Program([sys.executable, "-m", *arguments], env))
 
 
 def _apply_with_kubectl(testbed: Testbed, files: _ExportFiles) -> Measurement:
     with _new_control_plane() as plane:
         argv = [str(plane.programs / "kubectl"), f"--kubeconfig={plane.kubeconfig}", "apply", "--server-side"]
         return _run(
-            testbed, plane, Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard=True)
+            testbed, plane, Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard_stdout=True)
         )
 
 

@@ -36,7 +36,7 @@ class Program:
 
     argv: Sequence[str]
     env: Mapping[str, str]
-    discard: bool = False
+    discard_stdout: bool = False
 
 
 Pipeline = tuple[Program, ...]
@@ -158,7 +158,9 @@ class Meter:
         seconds = time.monotonic() - started
         after = self._cpu_seconds()
         cpu_seconds = {name: after[name] - before[name] for name in after}
-        return Measurement(seconds, cpu_seconds, max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values())), 0, {})
+        return Measurement(
+            seconds, cpu_seconds, max(0.0, _external_cpu_seconds() - machine - sum(cpu_seconds.values())), 0, {}
+        )
 
     def _cpu_seconds(self) -> dict[str, float]:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -219,7 +221,7 @@ def _start(
     program: Program, upstream: Sequence[subprocess.Popen[bytes]], job: Pipeline, output: IO[bytes], stderr: IO[bytes]
 ) -> subprocess.Popen[bytes]:
     stdin = upstream[-1].stdout if upstream else None
-    last = subprocess.DEVNULL if program.discard else output
+    last = subprocess.DEVNULL if program.discard_stdout else output
     stdout = last if len(upstream) + 1 == len(job) else subprocess.PIPE
     child = process.spawn(
         program.argv,

@@ -18,16 +18,15 @@ from unittest.mock import patch
 from bench.backup_tools import run
 from bench.figures import SECONDS, TIMES, Figure
 from bench.testbed import PASSPHRASE, SETTINGS, SPARE, create_accounts, dump_to_file
-from drkit.backup.continuous.archiver import BATCH_SECONDS, WalSpool
-from drkit.backup.continuous.recovery import recover
+from drkit.backup.wal_archiver import BATCH_SECONDS, WalSpool
+from drkit.backup.wal_recovery import recover
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.lab import postgres
-from drkit.points.wal_archive import WalArchive
-from drkit.points.wal_windows import recovery_windows
-from drkit.vault.configured import open_vaults
+from drkit.points.wal_archive import WalArchive, recovery_windows
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -47,7 +46,9 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=testbed.directory)))
         directory.chmod(0o711)
-        server = stack.enter_context(postgres.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
+        server = stack.enter_context(
+            postgres.run_postgres(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"})
+        )
         source, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
         create_accounts(source, _NAME, seed=0.5)
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}
@@ -70,8 +71,8 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         yield source, WalArchive(loaded, vaults, PlainReporter())
 
 
-def _drkit(own: Testbed, *arguments: str) -> list[str]:
-    return [*process.DRKIT_ARGV, *arguments, "--config", str(own.directory / "drkit.json")]
+def _drkit(source: Testbed, *arguments: str) -> list[str]:
+    return [*process.DRKIT_ARGV, *arguments, "--config", str(source.directory / "drkit.json")]
 
 
 def _recover(archive: WalArchive, query: str) -> tuple[float, tuple[int, ...]]:
@@ -126,13 +127,13 @@ def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) 
             results.raw.append({"case": _RPO, **entry})
 
 
-def _write_until_killed(own: Testbed, seconds: float) -> list[float]:
+def _write_until_killed(source: Testbed, seconds: float) -> list[float]:
     """Return the start time, and then the time at which each write was acknowledged."""
-    archiver = process.spawn(_drkit(own, "schedule", "archive"), env=os.environ, stderr=2)
-    postmaster = int((own.directory / "postgres/data/postmaster.pid").read_text().split()[0])
+    archiver = process.spawn(_drkit(source, "schedule", "archive"), env=os.environ, stderr=2)
+    postmaster = int((source.directory / "postgres/data/postmaster.pid").read_text().split()[0])
     times = [time.monotonic()]
     try:
-        with own.postgres.dsn(_NAME).connect() as session:
+        with source.postgres.dsn(_NAME).connect() as session:
             while times[-1] - times[0] < seconds:
                 time.sleep(0.01)
                 session.execute("insert into history (tid) values (%s)", [len(times)])

@@ -23,6 +23,7 @@ from bench.probe_targets import NAME
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.common import process
 from drkit.common.errors import DrkitError
+from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS
 from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import (
     ConfiguredProbe,
@@ -34,7 +35,6 @@ from drkit.drill.probes.prober_config import (
     SqlRequest,
     TcpRequest,
 )
-from drkit.drill.probes.write_ledger import DATABASE, SETUP_STATEMENTS
 from drkit.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_record
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
 

@@ -22,14 +22,16 @@ if TYPE_CHECKING:
 _INTERRUPTED = 130
 
 
-def _shop(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+def _run_shop(leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
     with temporary_site(leftovers) as site:
         demo = shop.ShopDemo(site, terminal, steps)
         for step in shop.STEPS:
             step(demo)
 
 
-def _cluster(script: Sequence[Callable[[cluster.ClusterDemo], None]], leftovers: Leftovers, terminal: Terminal, steps: list[Step]) -> None:
+def _run_in_lab(
+    script: Sequence[Callable[[cluster.ClusterDemo], None]], leftovers: Leftovers, terminal: Terminal, steps: list[Step]
+) -> None:
     with lab.temporary_lab(leftovers, terminal) as site:
         demo = cluster.ClusterDemo(site, terminal, steps)
         for step in script:
@@ -37,9 +39,9 @@ def _cluster(script: Sequence[Callable[[cluster.ClusterDemo], None]], leftovers:
 
 
 DEMOS: dict[str, DemoFunction] = {
-    "shop": _shop,
-    "cluster": partial(_cluster, cluster.STEPS),
-    "drill": partial(_cluster, drill.STEPS),
+    "shop": _run_shop,
+    "cluster": partial(_run_in_lab, cluster.STEPS),
+    "drill": partial(_run_in_lab, drill.STEPS),
 }
 
 

@@ -10,17 +10,16 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from drkit.backup.sources.commands import CommandSource
-from drkit.backup.verify.deep_verification import verify_contents
+from drkit.backup.verify_deep import verify_contents
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import DumpDetails
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.engine.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
 from drkit.restore.plan.cluster_plan import LOAD_DUMP
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import RestoreRequest
-from drkit.restore.volumes.command_steps import CommandSteps
+from drkit.restore.workload_data import CommandSteps
 from tests.contract.api_server import memory_api, resource
 from tests.contract.memory_vault import MemoryVault, store_source
 from tests.lab.fake_pod import LocalExecution

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.cluster.nodes.connect import LocalNode
 from drkit.cluster.nodes.file_archive import NodeFile, read_node_files
+from drkit.cluster.nodes.inventory import LocalNode
 from tests.lab.node_access import read_source
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from drkit.cluster.nodes.remote_process import WatchedProcess
+    from drkit.cluster.nodes.node import WatchedProcess
 
 
 _UNSHARE = ("unshare", "--map-root-user", "--mount")

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from drkit.common.progress import Task
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.provider import DesiredResources
 
 
 NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")

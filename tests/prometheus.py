@@ -45,7 +45,7 @@ def pushgateway(directory: Path) -> Iterator[str]:
 
 
 @contextmanager
-def prometheus(directory: Path, gateway: str) -> Iterator[str]:
+def run_prometheus(directory: Path, gateway: str) -> Iterator[str]:
     """Run a Prometheus that scrapes a Pushgateway every second, and yield its URL."""
     scraped = {"job_name": "pushgateway", "static_configs": [{"targets": [gateway.removeprefix("http://")]}]}
     file = directory / "prometheus.yml"

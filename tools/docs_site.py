@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from mkdocs.structure.files import Files
     from mkdocs.structure.pages import Page
 
+
 ROOT = Path(__file__).resolve().parents[1]
 _INCLUDED = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "runbooks/**/*.md", "cronjobs/*.md", "monitoring/*.*")
 _RELATIVE_LINK = re.compile(r"(?<=\]\()[^):#]+(?=[)#])")

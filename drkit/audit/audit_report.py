@@ -134,7 +134,8 @@ def _html_outages(audit: AuditResult) -> Iterator[str]:
         f"{'with ' + escape_html(audit.what_if) if audit.what_if else 'with current settings'}</h2>"
     )
     longest = max(
-        (row.prediction.seconds + row.prediction.error for row in audit.outages if not row.prediction.lasting), default=1.0
+        (row.prediction.seconds + row.prediction.error for row in audit.outages if not row.prediction.lasting),
+        default=1.0,
     )
     baseline_heading = '<th scope="col">before</th>' if audit.what_if else ""
     yield (

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
+    from drkit.cluster.declared_patches import PatchResult
     from drkit.cluster.kube.api import Object, Resource
-    from drkit.cluster.patches.apply import PatchResult
 
 
 INGRESSES: Final = "ingresses.networking.k8s.io"
@@ -49,7 +49,7 @@ BALANCER: Final = "balancer"
 BACKUPS: Final = "backups"
 ETCD: Final = "etcd"
 CERTIFICATES: Final = "certificates"
-SERVED: Final = "served"
+INGRESS_CERTIFICATES: Final = "served"
 REPLICATION: Final = "replication"
 DRILLS: Final = "drills"
 DATASTORE: Final = "datastore"

@@ -11,7 +11,7 @@ from drkit.audit.from_live_cluster import collect_objects, with_provider, with_s
 from drkit.audit.outage_model import RO, RW
 from drkit.audit.predict import predict_probes, target_for_probe
 from drkit.audit.settings import read_settings
-from drkit.audit.settings.dependencies import workload_for_service
+from drkit.audit.settings.request_routing import workload_for_service
 from drkit.cluster.kube import fields
 from drkit.common.clock import SystemClock
 from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, DrillPrediction, RequestPath

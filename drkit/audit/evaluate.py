@@ -127,7 +127,9 @@ class AuditResult:
             "level": asdict(self.level),
             "findings": [{**rule.as_json(), **finding.as_json()} for rule, finding in self.findings()],
             "unchecked": [
-                {"id": result.rule.id, "reason": result.skip_reason} for result in self.rule_results if result.skip_reason
+                {"id": result.rule.id, "reason": result.skip_reason}
+                for result in self.rule_results
+                if result.skip_reason
             ],
             "limitations": list(self.limitations),
             "predictions": [row.as_json() for row in self.outages],

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.audit import step_durations
+from drkit.audit import outage_model
 from drkit.audit.outage_model import (
     DRAINED,
     NODE_DOWN,
@@ -18,6 +18,7 @@ from drkit.audit.outage_model import (
     RO,
     RW,
     TARGET_REMOVED,
+    DurationRange,
     FailureCase,
     FailurePath,
     ProbeTarget,
@@ -25,7 +26,6 @@ from drkit.audit.outage_model import (
     as_optional,
     until_reverted,
 )
-from drkit.audit.step_durations import DurationRange
 from drkit.drill.resolved_scenario import SQL_WRITE
 from drkit.drill.verdict import BALANCER, DETECTION, ENDPOINTS, PROMOTION, RECONNECTION, REPLICATION, RESCHEDULING
 
@@ -67,8 +67,8 @@ def _load_balancer_paths(
     if failure.kind != NODE_DOWN:
         return []
     if share == 1:
-        return [until_reverted(failure.duration, step_durations.refusing_target_time(check))]
-    return [FailurePath(((BALANCER, step_durations.unresponsive_target_time(check)),), share, round_robin=True)]
+        return [until_reverted(failure.duration, outage_model.refusing_target_time(check))]
+    return [FailurePath(((BALANCER, outage_model.unresponsive_target_time(check)),), share, round_robin=True)]
 
 
 def _isolated_target_paths(failure: FailureCase, backend: WorkloadTiming | None, share: float) -> list[FailurePath]:
@@ -97,21 +97,21 @@ def _node_loss_path(
     """Model a workload that had ``share`` of its pods on the failed node."""
     if failure.kind == DRAINED:
         if share < 1:
-            return FailurePath(((ENDPOINTS, step_durations.ENDPOINT_REMOVAL),), share)
-        return FailurePath(((RESCHEDULING, step_durations.pod_ready_time(workload)),))
-    detection = step_durations.node_detection_time(settings, failure.node)
+            return FailurePath(((ENDPOINTS, outage_model.ENDPOINT_REMOVAL),), share)
+        return FailurePath(((RESCHEDULING, outage_model.pod_ready_time(workload)),))
+    detection = outage_model.node_detection_time(settings, failure.node)
     if detection is None:
-        return until_reverted(failure.duration, step_durations.REBOOT, share)
+        return until_reverted(failure.duration, outage_model.REBOOT, share)
     if share < 1:
-        return FailurePath(((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL)), share)
+        return FailurePath(((DETECTION, detection), (ENDPOINTS, outage_model.ENDPOINT_REMOVAL)), share)
     eviction = workload.eviction.value
     if eviction > failure.duration:
         # The node returns before its pods are evicted.
-        return until_reverted(failure.duration, step_durations.REBOOT)
+        return until_reverted(failure.duration, outage_model.REBOOT)
     return FailurePath(
         (
             (DETECTION, detection),
-            (RESCHEDULING, DurationRange(eviction, eviction) + step_durations.pod_ready_time(workload)),
+            (RESCHEDULING, DurationRange(eviction, eviction) + outage_model.pod_ready_time(workload)),
         )
     )
 
@@ -119,9 +119,9 @@ def _node_loss_path(
 def _pod_deletion_path(workload: WorkloadTiming, *, all_pods: bool) -> FailurePath:
     """Model a deleted pod, which may exit before all nodes have removed its endpoint."""
     if len(workload.nodes) > 1 and not all_pods:
-        return FailurePath(((ENDPOINTS, step_durations.ENDPOINT_REMOVAL),), 1 / len(workload.nodes))
+        return FailurePath(((ENDPOINTS, outage_model.ENDPOINT_REMOVAL),), 1 / len(workload.nodes))
     return FailurePath(
-        ((ENDPOINTS, step_durations.ENDPOINT_REMOVAL), (RESCHEDULING, step_durations.pod_ready_time(workload)))
+        ((ENDPOINTS, outage_model.ENDPOINT_REMOVAL), (RESCHEDULING, outage_model.pod_ready_time(workload)))
     )
 
 
@@ -155,10 +155,10 @@ def kube_api_paths(settings: TimingSettings, target: ProbeTarget, failure: Failu
     without_quorum = settings.etcd > 1 and remaining < settings.etcd // 2 + 1
     server = target.server or settings.servers[0]
     if server == failure.node and (failure.kind == NODE_DOWN or settings.etcd > 1):
-        return [until_reverted(failure.duration, step_durations.REBOOT)]
+        return [until_reverted(failure.duration, outage_model.REBOOT)]
     if without_quorum:
-        return [until_reverted(failure.duration, step_durations.etcd_election_time(settings))]
-    return [FailurePath(((DETECTION, step_durations.etcd_election_time(settings)),))] if settings.etcd > 1 else []
+        return [until_reverted(failure.duration, outage_model.etcd_election_time(settings))]
+    return [FailurePath(((DETECTION, outage_model.etcd_election_time(settings)),))] if settings.etcd > 1 else []
 
 
 def sql_paths(settings: TimingSettings, target: ProbeTarget, failure: FailureCase) -> list[FailurePath]:
@@ -195,14 +195,14 @@ def _pooler_paths(settings: TimingSettings, pooler: PoolerTiming, failure: Failu
     share = affected / len(pooler.nodes)
     if failure.kind == DRAINED:
         return [_pooler_eviction_path(share)]
-    detection = step_durations.node_detection_time(settings, failure.node)
+    detection = outage_model.node_detection_time(settings, failure.node)
     if share == 1 or detection is None:
-        return [until_reverted(failure.duration, step_durations.POD_START, share)]
-    return [FailurePath(((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL)), share)]
+        return [until_reverted(failure.duration, outage_model.POD_START, share)]
+    return [FailurePath(((DETECTION, detection), (ENDPOINTS, outage_model.ENDPOINT_REMOVAL)), share)]
 
 
 def _pooler_eviction_path(share: float) -> FailurePath:
-    duration = step_durations.ENDPOINT_REMOVAL if share < 1 else step_durations.POD_START
+    duration = outage_model.ENDPOINT_REMOVAL if share < 1 else outage_model.POD_START
     return FailurePath(((ENDPOINTS, duration),), share)
 
 
@@ -214,17 +214,17 @@ def _primary_paths(
         return []
     reconnection = reconnection_time(pooler)
     if failure.kind == POD_DELETED:
-        promotion = step_durations.PRIMARY_DELETION if database.instances > 1 else step_durations.POD_START
+        promotion = outage_model.PRIMARY_DELETION if database.instances > 1 else outage_model.POD_START
         return [FailurePath(((DETECTION, _DELETION_DETECTED), (PROMOTION, promotion), (RECONNECTION, reconnection)))]
     if failure.kind == DRAINED:
-        promotion = step_durations.SWITCHOVER if database.instances > 1 else step_durations.POD_START
+        promotion = outage_model.SWITCHOVER if database.instances > 1 else outage_model.POD_START
         return [FailurePath(((PROMOTION, promotion), (RECONNECTION, reconnection)))]
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED}:
         return []
-    detection = step_durations.failover_decision_time(settings, database, failure.node)
+    detection = outage_model.failover_decision_time(settings, database, failure.node)
     if detection is None or database.instances < _MIN_FAILOVER_INSTANCES or set(database.nodes) == {failure.node}:
-        return [until_reverted(failure.duration, step_durations.REBOOT + reconnection)]
-    return [FailurePath(((DETECTION, detection), (PROMOTION, step_durations.PROMOTION), (RECONNECTION, reconnection)))]
+        return [until_reverted(failure.duration, outage_model.REBOOT + reconnection)]
+    return [FailurePath(((DETECTION, detection), (PROMOTION, outage_model.PROMOTION), (RECONNECTION, reconnection)))]
 
 
 def _pooler_dns_paths(
@@ -239,12 +239,12 @@ def _pooler_dns_paths(
     resolvers = find_coredns(settings)
     if resolvers is None or failure.kind not in {NODE_DOWN, NODE_ISOLATED} or failure.node != database.primary:
         return []
-    detection = step_durations.node_detection_time(settings, failure.node)
+    detection = outage_model.node_detection_time(settings, failure.node)
     share = sum(node == failure.node for node in resolvers.nodes) / max(1, len(resolvers.nodes))
     if not share or detection is None:
         return []
     reconnection = DurationRange(0, pooler.nxdomain_ttl.value)
-    steps = ((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL), (RECONNECTION, reconnection))
+    steps = ((DETECTION, detection), (ENDPOINTS, outage_model.ENDPOINT_REMOVAL), (RECONNECTION, reconnection))
     return [as_optional(FailurePath(steps, share))]
 
 
@@ -256,8 +256,8 @@ def reconnection_time(pooler: PoolerTiming | None) -> DurationRange:
     ``server_login_retry``).
     """
     if pooler is None:
-        return step_durations.ENDPOINT_REMOVAL
-    return step_durations.ENDPOINT_REMOVAL + DurationRange(0, pooler.connect_timeout.value + pooler.login_retry.value)
+        return outage_model.ENDPOINT_REMOVAL
+    return outage_model.ENDPOINT_REMOVAL + DurationRange(0, pooler.connect_timeout.value + pooler.login_retry.value)
 
 
 def _replica_paths(
@@ -269,12 +269,12 @@ def _replica_paths(
     serving = [node for node in database.nodes if route == R or node != database.primary]
     if route == RO and failure.node == database.primary:
         # The promoted replica leaves the service. If it was the only replica, the service has no endpoints.
-        return [] if len(serving) > 1 else [until_reverted(failure.duration, step_durations.REBOOT)]
+        return [] if len(serving) > 1 else [until_reverted(failure.duration, outage_model.REBOOT)]
     share = sum(node == failure.node for node in serving) / len(serving)
-    detection = step_durations.node_detection_time(settings, failure.node)
+    detection = outage_model.node_detection_time(settings, failure.node)
     if share == 1 or detection is None:
-        return [until_reverted(failure.duration, step_durations.REBOOT, share)]
-    return [FailurePath(((DETECTION, detection), (ENDPOINTS, step_durations.ENDPOINT_REMOVAL)), share)]
+        return [until_reverted(failure.duration, outage_model.REBOOT, share)]
+    return [FailurePath(((DETECTION, detection), (ENDPOINTS, outage_model.ENDPOINT_REMOVAL)), share)]
 
 
 def commits_wait(database: DatabaseTiming, lost: int) -> bool:
@@ -300,18 +300,18 @@ def _synchronous_paths(
     lost. So a newly promoted primary waits for the dead one (pkg/postgres/replication/explicit.go).
     """
     if failure.kind == POD_DELETED and failure.pod_owner == str(database) and commits_block(database, 1):
-        return [FailurePath(((PROMOTION, step_durations.PRIMARY_DELETION), (REPLICATION, step_durations.POD_START)))]
+        return [FailurePath(((PROMOTION, outage_model.PRIMARY_DELETION), (REPLICATION, outage_model.POD_START)))]
     count = database.nodes.count(failure.node)
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED, DRAINED} or count in {0, len(database.nodes)}:
         return []
     waits = failure.kind != DRAINED and commits_wait(database, count)
-    detection = step_durations.node_detection_time(settings, failure.node)
+    detection = outage_model.node_detection_time(settings, failure.node)
     if commits_block(database, count) or (waits and detection is None):
-        return [until_reverted(failure.duration, step_durations.REBOOT)]
+        return [until_reverted(failure.duration, outage_model.REBOOT)]
     if not waits or detection is None:
         return []
     if settings.operator is not None and settings.operator.stand_in:
         return [] if failure.node == database.primary else [FailurePath(((REPLICATION, _STAND_IN_SYNCHRONOUS),))]
     # PgBouncer pauses after a login that failed for lack of slots.
-    reconnection = step_durations.BACKLOG + DurationRange(0, pooler.login_retry.value if pooler else 0)
-    return [FailurePath(((REPLICATION, detection + step_durations.STANDBY_REMOVED), (RECONNECTION, reconnection)))]
+    reconnection = outage_model.BACKLOG + DurationRange(0, pooler.login_retry.value if pooler else 0)
+    return [FailurePath(((REPLICATION, detection + outage_model.STANDBY_REMOVED), (RECONNECTION, reconnection)))]

@@ -15,13 +15,13 @@ from drkit.audit.audit_snapshot import (
     BACKUPS,
     BALANCER,
     DRILLS,
+    INGRESS_CERTIFICATES,
     INGRESSES,
     KINDS,
     NO_DRILL,
     PATCHES,
     PROVIDER,
     REPLICATION,
-    SERVED,
     AuditSnapshot,
     BackupState,
     CertificateInfo,
@@ -31,20 +31,19 @@ from drkit.audit.audit_snapshot import (
     qualified_kind,
 )
 from drkit.audit.k3s_servers import with_servers
-from drkit.audit.settings import dependencies
+from drkit.audit.settings import request_routing
 from drkit.backup.sources.from_config import read_dsn
-from drkit.cluster import cnpg
+from drkit.cluster import addons, cnpg
+from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
 from drkit.cluster.kube.api import get_if_exists
-from drkit.cluster.nodes import host_facts
-from drkit.cluster.patches import addons, apply
-from drkit.cluster.patches.apply import FORBIDDEN
+from drkit.cluster.nodes import inventory
 from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.drill import history
-from drkit.points import age_limits
+from drkit.points import recoverability
 from drkit.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.points.recoverability import assess_recoverability
 from drkit.points.selection import backup_group
@@ -96,9 +95,7 @@ def collect_snapshot(config: Config, now: datetime) -> AuditSnapshot:
 def with_patches(snapshot: AuditSnapshot, api: HttpApi, config: Config) -> AuditSnapshot:
     """Return the snapshot with the state of each declared patch added."""
     try:
-        results = (
-            (*apply.check_patches(api, config.patches), *addons.check_addons(config, api)) if config.patches else ()
-        )
+        results = (*check_patches(api, config.patches), *addons.check_addons(config, api)) if config.patches else ()
     except DrkitError as error:
         return snapshot.with_unknown([PATCHES], error.message)
     if any(result.state == FORBIDDEN for result in results):
@@ -141,13 +138,13 @@ def with_provider(snapshot: AuditSnapshot, config: Config) -> AuditSnapshot:
     if token is None:
         return snapshot.with_unknown([PROVIDER, BALANCER], "the provider was not queried: cluster.token is not set")
     nodes = sorted(
-        (host_facts.describe_node(node) for node in snapshot.objects("nodes")), key=lambda node: str(node["name"])
+        (inventory.describe_node(node) for node in snapshot.objects("nodes")), key=lambda node: str(node["name"])
     )
     try:
         project = read_project(secrets.fetch(token, key), cloud_endpoint())
     except SourceFailed as error:
         return snapshot.with_unknown([PROVIDER, BALANCER], error.message)
-    resources = select_cluster_resources(project, {node["name"] for node in nodes}, host_facts.node_ip_addresses(nodes))
+    resources = select_cluster_resources(project, {node["name"] for node in nodes}, inventory.node_ip_addresses(nodes))
     return replace(snapshot, topology={"format": 1, "nodes": nodes, "hetzner": resources})
 
 
@@ -157,7 +154,7 @@ def _with_ingress_certificates(snapshot: AuditSnapshot, api: KubeClient) -> Audi
         try:
             secret = get_if_exists(api, _secret_path(namespace, name))
         except KubeRefused as error:
-            return snapshot.with_unknown([SERVED], error.message)
+            return snapshot.with_unknown([INGRESS_CERTIFICATES], error.message)
         if secret is not None:  # an Ingress may refer to a Secret that does not exist yet
             certificates += k3s_servers.parse_tls_secret(secret)
     return replace(snapshot, certificates=(*snapshot.certificates, *certificates))
@@ -168,13 +165,13 @@ def with_secret_services(snapshot: AuditSnapshot, api: KubeApi) -> AuditSnapshot
 
     Unreadable Secrets are skipped, so predictions then miss the dependency on the database.
     """
-    services, by_secret = dependencies.postgres_services(snapshot), {}
-    secret_names = dependencies.backend_secret_names(snapshot) if services else set()
+    services, by_secret = request_routing.postgres_services(snapshot), {}
+    secret_names = request_routing.backend_secret_names(snapshot) if services else set()
     for namespace, name in sorted(secret_names):
         with suppress(KubeRefused):
             secret = get_if_exists(api, _secret_path(namespace, name))
             if secret is not None:
-                by_secret[f"{namespace}/{name}"] = dependencies.services_in_secret(secret, services)
+                by_secret[f"{namespace}/{name}"] = request_routing.services_in_secret(secret, services)
     return replace(snapshot, secret_services=by_secret)
 
 
@@ -276,8 +273,8 @@ def vault_location(url: str) -> str:
 def _source_age_limit(config: Config, kind: str) -> float:
     """Return the maximum backup age in seconds, based on the schedule as in ``drkit status``."""
     vault = config.vaults.get(backup_group(kind))
-    interval = age_limits.longest_interval(vault.schedule) if vault and vault.schedule else None
-    return age_limits.max_age(interval, age_limits.UNSCHEDULED_SECONDS)
+    interval = recoverability.longest_interval(vault.schedule) if vault and vault.schedule else None
+    return recoverability.max_age(interval, recoverability.UNSCHEDULED_SECONDS)
 
 
 def summarize_backups(

@@ -24,7 +24,7 @@ from drkit.audit.audit_snapshot import (
     is_server,
     qualified_kind,
 )
-from drkit.audit.settings import dependencies
+from drkit.audit.settings import request_routing
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests import read_export
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
@@ -137,16 +137,16 @@ def _read_objects(
 
 def _with_secret_facts(snapshot: AuditSnapshot, secrets: Mapping[tuple[str, str], Object]) -> AuditSnapshot:
     """Add the ingress certificates and the PostgreSQL services that workloads refer to."""
-    services = dependencies.postgres_services(snapshot)
+    services = request_routing.postgres_services(snapshot)
     tls_secrets = sorted(k3s_servers.tls_secret_names(snapshot.objects(INGRESSES)) & secrets.keys())
-    config_secrets = sorted(dependencies.backend_secret_names(snapshot) & secrets.keys()) if services else ()
+    config_secrets = sorted(request_routing.backend_secret_names(snapshot) & secrets.keys()) if services else ()
     return replace(
         snapshot,
         certificates=tuple(
             certificate for key in tls_secrets for certificate in k3s_servers.parse_tls_secret(secrets[key])
         ),
         secret_services={
-            "/".join(key): dependencies.services_in_secret(secrets[key], services) for key in config_secrets
+            "/".join(key): request_routing.services_in_secret(secrets[key], services) for key in config_secrets
         },
     )
 

@@ -19,7 +19,7 @@ from drkit.backup.datastore import detect
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.common import safe_yaml
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from drkit.audit import failure_paths, step_durations
+from drkit.audit import failure_paths, outage_model
 from drkit.audit.outage_model import (
     DRAINED,
     NODE_DOWN,
@@ -21,6 +21,7 @@ from drkit.audit.outage_model import (
     RO,
     RW,
     TARGET_REMOVED,
+    DurationRange,
     FailureCase,
     OutagePrediction,
     ProbeSampling,
@@ -29,7 +30,6 @@ from drkit.audit.outage_model import (
     as_optional,
     combine_paths,
 )
-from drkit.audit.step_durations import DurationRange
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ def _node_recovery_time(failure: FailureCase) -> DurationRange | None:
     if failure.kind not in {NODE_DOWN, NODE_ISOLATED}:
         return None
     return DurationRange(failure.duration, failure.duration) + (
-        step_durations.REBOOT if failure.kind == NODE_DOWN else step_durations.ENDPOINT_REMOVAL
+        outage_model.REBOOT if failure.kind == NODE_DOWN else outage_model.ENDPOINT_REMOVAL
     )
 
 

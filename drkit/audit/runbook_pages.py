@@ -6,16 +6,39 @@ import posixpath
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 import drkit
 from drkit.audit.rules import RULES
+from drkit.common import html
+from drkit.common.config.patch_section import ObjectPatch
+from drkit.common.config.sections import CnpgDatabase, Server
 from drkit.common.errors import UsageError
+from drkit.common.html import render_markdown
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Target
+    from drkit.points.point import Point
+
 
 DIRECTORY: Final = "runbooks"
 _INDEX: Final = "README.md"
 _LINK: Final = re.compile(r"\[([^\]]+)\]\(([^)#\s]*)(?:#[^)]*)?\)")
 _EXIT_ANNOTATION: Final = re.compile(r"^(```\w+) exit=\d+$", re.MULTILINE)
+
+
+_NAME_END: Final = r"(?![\w-])"
+_SYSTEM_NAMESPACES: Final = frozenset({"kube-system", "cnpg-system", "cert-manager"})
+_HETZNER, _SSH = "hetzner", "ssh"
+_SHELL_SAFE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*\Z")
+"""Names end up in commands that users paste into a shell."""
+_SQL_SAFE_NAME: Final = re.compile(r"[a-z_][a-z0-9_]*\Z")
+"""Database names also appear unquoted in SQL statements."""
+
+_STYLE: Final = Path(__file__).with_name("runbook_page.css")
 
 
 @dataclass(frozen=True)
@@ -89,3 +112,220 @@ def _load_page(directory: Path, file: Path) -> RunbookPage:
 
 def _situation_name(path: Path) -> str:
     return posixpath.normpath(f"/{path}").removeprefix("/").removesuffix(".md")
+
+
+@dataclass(frozen=True)
+class Placeholder:
+    """An example name in the runbooks.
+
+    Attributes:
+        key: what the name stands for.
+        pattern: a regular expression that consumes only the name and uses lookarounds for its context.
+    """
+
+    key: str
+    name: str
+    pattern: str
+
+
+PLACEHOLDERS: Final = (
+    Placeholder("new target", "new-cluster", rf"(?<![\w-])new-cluster{_NAME_END}"),
+    Placeholder("spare server", "spare-1", rf"(?<=name: )spare-1{_NAME_END}"),
+    Placeholder("spare agent", "spare-2", rf"(?<=name: )spare-2{_NAME_END}"),
+    Placeholder("spare server's address", "10.0.0.7", r"(?<=address: )(?:198\.51\.100\.7|10\.0\.0\.7)(?![\d.])"),
+    Placeholder("spare agent's address", "10.0.0.8", r"(?<=address: )(?:198\.51\.100\.8|10\.0\.0\.8)(?![\d.])"),
+    Placeholder("spare target", "spare", rf"(?<=--to )spare{_NAME_END}|(?<=^  )spare(?=:)|(?<=`)spare(?=`)"),
+    Placeholder("live target", "here", rf"(?<=--to )here{_NAME_END}|(?<=^  )here(?=:)|(?<=`)here(?=`)"),
+    Placeholder("jump host", "root@192.0.2.20", r"(?<=jump: )root@192\.0\.2\.20"),
+    Placeholder("pooler", "main-db-pooler", rf"(?<![\w-])main-db-pooler{_NAME_END}"),
+    Placeholder("PostgreSQL cluster", "main-db", rf"(?<![\w-])main-db(?=-rw)|(?<![\w-])main-db{_NAME_END}"),
+    Placeholder(
+        "PostgreSQL's namespace",
+        "postgres",
+        rf"(?<=--namespace )postgres{_NAME_END}|(?<=-n )postgres{_NAME_END}|(?<=-rw\.)postgres{_NAME_END}|"
+        r"(?<![\w-])postgres(?=/main-db)",
+    ),
+    Placeholder(
+        "database",
+        "docfast",
+        r"(?<=datname = ')docfast|(?<=database )docfast|(?<=rename to )docfast|(?<=main-db/)docfast",
+    ),
+    Placeholder(
+        "application's namespace",
+        "docfast",
+        r"(?<=--namespace )docfast|(?<=-n )docfast|(?<=manifests/)docfast|(?<==)docfast(?=-(?:before|copy))|"
+        r"(?<=volumes/)docfast|(?<=namespace )docfast(?=-(?:before|copy))",
+    ),
+    Placeholder("application", "docfast", rf"(?<![\w/'-])docfast(?=-api)|(?<![\w/'-])docfast{_NAME_END}"),
+    Placeholder("server", "k3s-mgr", rf"(?<![\w-])k3s-mgr{_NAME_END}"),
+    Placeholder("server's address", "192.0.2.10", r"(?<![\d.])192\.0\.2\.10(?![\d.])"),
+    Placeholder("agent", "k3s-w1", rf"(?<![\w-])k3s-w1{_NAME_END}"),
+    Placeholder("another agent", "k3s-w2", rf"(?<![\w-])k3s-w2{_NAME_END}"),
+    Placeholder("load balancer", "k3s-lb", rf"(?<![\w-])k3s-lb{_NAME_END}"),
+    Placeholder("recovery point", "$POINT", r"\"\$POINT\""),
+    Placeholder("verified recovery point", "$VERIFIED_POINT", r"\"\$VERIFIED_POINT\""),
+)
+"""Order matters: if two patterns match at the same position, the first wins."""
+
+
+def collect_user_names(config: Config | None, points: Sequence[Point]) -> dict[str, str]:
+    """Return the user's names by placeholder key, as far as they are known.
+
+    Args:
+        config: None if drkit.yaml is unreadable.
+        points: recovery points, newest first; empty if no vault is reachable.
+    """
+    names: dict[str, str | None] = {}
+    if config is not None:
+        names |= _target_names(config) | _machine_names(config) | dict(_names_from_patches(config))
+        names |= dict(_database_names(config))
+    names["verified recovery point"] = next((point.id for point in points if point.complete and point.verified), None)
+    for point in points[:1]:
+        names["recovery point"] = point.id
+        cluster = "/".join(filter(None, (names.get("PostgreSQL's namespace"), names.get("PostgreSQL cluster"))))
+        names = {**dict(_names_from_point(point, cluster)), **{key: value for key, value in names.items() if value}}
+    return {key: value for key, value in names.items() if value}
+
+
+def _target_names(config: Config) -> dict[str, str | None]:
+    live_servers = {part for server in config.cluster.servers for part in _name_and_address(server)}
+    live = [name for name, target in config.clusters.items() if _is_live_cluster(target, live_servers)]
+    others = {name: target for name, target in config.clusters.items() if name not in live}
+    new = _pick_target(others, (_HETZNER, "lab"), "new-cluster") or _pick_target(others, (_SSH,), "")
+    spare = _pick_target({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
+    names: dict[str, str | None] = {"new target": new, "spare target": spare, "live target": next(iter(live), None)}
+    if spare is not None:
+        target = config.clusters[spare]
+        jump = target.ssh.jump or config.cluster.ssh.jump
+        names["jump host"] = jump
+        for key, hosts in (("spare server", target.servers), ("spare agent", target.agents)):
+            name, address = _name_and_address(hosts[0]) if hosts else ("", "")
+            names |= {key: name, f"{key}'s address": address}
+    return names
+
+
+def _is_live_cluster(target: Target, live_servers: set[str]) -> bool:
+    addresses = {_name_and_address(server)[1] for server in target.servers} - {""}
+    return target.provider == _SSH and bool(addresses) and addresses <= live_servers
+
+
+def _pick_target(targets: Mapping[str, Target], providers: Iterable[str], preferred: str) -> str | None:
+    matching = [name for name, target in targets.items() if target.provider in set(providers)]
+    return preferred if preferred in matching else next(iter(matching), None)
+
+
+def _machine_names(config: Config) -> dict[str, str | None]:
+    provisioned = [target for target in config.clusters.values() if target.provider != _SSH]
+    servers = [_name_and_address(server) for server in config.cluster.servers]
+    servers = servers or [_name_and_address(server) for target in provisioned for server in target.servers]
+    agents = [_name_and_address(agent)[0] for target in provisioned for agent in target.agents]
+    balancers = [target.load_balancer for target in config.clusters.values()]
+    return {
+        "server": servers[0][0] if servers else None,
+        "server's address": servers[0][1] if servers else None,
+        "agent": agents[0] if agents else None,
+        "another agent": agents[min(1, len(agents) - 1)] if agents else None,
+        "load balancer": next(filter(None, balancers), None),
+    }
+
+
+def _name_and_address(server: str | Server) -> tuple[str, str]:
+    return (server, "") if isinstance(server, str) else (server.name, server.address or "")
+
+
+def _database_names(config: Config) -> Iterator[tuple[str, str]]:
+    databases = [database for database in config.databases if isinstance(database, CnpgDatabase)]
+    databases.sort(key=lambda database: database.cnpg != config.drills.database)  # prefer the database that drills use
+    for database in databases[:1]:
+        namespace, _, name = database.cnpg.partition("/")
+        yield "PostgreSQL's namespace", namespace
+        yield "PostgreSQL cluster", name
+        yield from (("database", name) for name in (database.databases or [])[:1])
+
+
+def _names_from_patches(config: Config) -> Iterator[tuple[str, str]]:
+    """Yield the names of the first patched pooler and the first patched application Deployment."""
+    patches = [patch for patch in config.patches if isinstance(patch, ObjectPatch)]
+    for patch in [patch for patch in patches if patch.kind == "Pooler"][:1]:
+        yield "pooler", patch.metadata.name
+    deployments = [
+        patch for patch in patches if patch.kind == "Deployment" and patch.metadata.namespace not in _SYSTEM_NAMESPACES
+    ]
+    for deployment in deployments[:1]:
+        yield "application", deployment.metadata.name
+        yield "application's namespace", deployment.metadata.namespace or ""
+
+
+def _names_from_point(point: Point, cluster: str) -> Iterator[tuple[str, str]]:
+    """Yield the names of the point's first database in ``cluster`` (``namespace/name``), or in any if empty."""
+    for source in point.stored_sources:
+        parts = source.name.split("/")
+        is_cnpg = parts[0] == "database" and len(parts) == 4  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+        if is_cnpg and cluster in {"", "/".join(parts[1:3])}:
+            yield from zip(("PostgreSQL's namespace", "PostgreSQL cluster", "database"), parts[1:], strict=True)
+            return
+
+
+_ANY_PLACEHOLDER: Final = re.compile("|".join(f"({placeholder.pattern})" for placeholder in PLACEHOLDERS), re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class FilledPage:
+    """A runbook page with the user's names filled in.
+
+    Attributes:
+        text: Markdown.
+        names: the substituted names, by placeholder key.
+        examples: the example names that remain, by placeholder key.
+        notes: warnings to read before using the page.
+    """
+
+    situation: str
+    title: str
+    text: str
+    names: Mapping[str, str]
+    examples: Mapping[str, str]
+    notes: Sequence[str] = ()
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "situation": self.situation,
+            "title": self.title,
+            "names": dict(self.names),
+            "examples": dict(self.examples),
+            "notes": list(self.notes),
+            "text": self.text,
+        }
+
+    @property
+    def preamble(self) -> tuple[str, ...]:
+        """The notes, followed by the example names that the user must replace."""
+        listed = ", ".join(f"{name} ({key})" for key, name in self.examples.items())
+        return (*self.notes, *([f"Replace these example names with your own: {listed}."] if listed else []))
+
+
+def fill_page(page: RunbookPage, user_names: Mapping[str, str], notes: Sequence[str] = ()) -> FilledPage:
+    """Replace the example names on a page.
+
+    Args:
+        user_names: names by placeholder key. Names that would need quoting are not substituted.
+    """
+    names: dict[str, str] = {}
+    examples: dict[str, str] = {}
+
+    def substitute(match: re.Match[str]) -> str:
+        example = PLACEHOLDERS[(match.lastindex or 1) - 1]
+        name = user_names.get(example.key, "")
+        if (_SQL_SAFE_NAME if example.key == "database" else _SHELL_SAFE_NAME).match(name):
+            names[example.key] = name
+            return name
+        examples[example.key] = match[0].strip('"')
+        return match[0]
+
+    return FilledPage(page.situation, page.title, _ANY_PLACEHOLDER.sub(substitute, page.text), names, examples, notes)
+
+
+def render_printable_page(filled: FilledPage, footer: str) -> str:
+    """Render a runbook as a self-contained HTML page."""
+    body = (*html.html_list("Before you begin", filled.preamble), render_markdown(filled.text))
+    return html.html_document(filled.title, _STYLE, body, footer)

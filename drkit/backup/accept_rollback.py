@@ -77,7 +77,7 @@ def accept_vault_rollback(
             )
             local_state.skip_used_nonces(vault.paths, view.paths, repository_id, now)
             try:
-                signed = _store(config, view, record)
+                signed = _store_record(config, view, record)
             except DrkitError as error:
                 local_state.adopt_state(vault.paths, view.paths, repository_id)
                 error.hint += (
@@ -106,7 +106,7 @@ def _cutoff(now: datetime, lost: Collection[str]) -> str:
     return format_timestamp(min(max([now, *times]), now + timedelta(minutes=5)))
 
 
-def _store(config: Config, vault: BorgVault, record: Rollback) -> str:
+def _store_record(config: Config, vault: BorgVault, record: Rollback) -> str:
     signer = signing.existing_signer(config)
     if signer is None or signer.public != signer.issuer:  # a delegated key's record would be ignored
         raise WrongKey(

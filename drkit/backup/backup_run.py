@@ -18,34 +18,46 @@ from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
 from drkit.backup.sealing import PointReview, review_point
+from drkit.backup.sources.from_config import configured_sources, require_source_vaults
+from drkit.backup.sources.volumes import find_uncovered_volumes
 from drkit.backup.store_sources import VaultWriter
 from drkit.common import process
 from drkit.common.clock import format_timestamp, parse_timestamp
-from drkit.common.errors import BackupFailed, DrkitError, Interrupted
+from drkit.common.config.sections import CLUSTER, DATABASES
+from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, Interrupted
 from drkit.common.state import remove_orphans
-from drkit.points import archive_names, removed_sources, signing
-from drkit.points.descriptor import FAILED
-from drkit.points.descriptor import Descriptor, SourceEntry
+from drkit.points import archive_names, selection, signing
+from drkit.points.descriptor import FAILED, Descriptor, SourceEntry
 from drkit.points.missing_archives import record_sealed_point, records_for_descriptor
+from drkit.points.selection import backup_group
 from drkit.vault.local_state import acquire_vault_lock
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from drkit.backup.backup_request import BackupRequest
     from drkit.backup.sealing import Seal
     from drkit.backup.sources.source import Source
+    from drkit.cluster.volume_claims import UncoveredVolume
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.shrinkage import ShrinkageNotice
+    from drkit.points.retention import ShrinkageNotice
     from drkit.points.signing import Signer
     from drkit.vault.vault import Vault, VaultListing
 
 
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)
+
+
+_ADD_KUBECONFIG = "add cluster: {kubeconfig: …}"
+_REQUIREMENTS = {
+    DATABASES: ("databases", _ADD_KUBECONFIG + " for CloudNativePG, or databases: [{name: …, dsn: {env: …}}]"),
+    CLUSTER: ("kubeconfig and no servers", _ADD_KUBECONFIG),
+    "manifests": ("kubeconfig", _ADD_KUBECONFIG),
+}
+"""What is missing if a scope has no sources, and the hint."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +80,22 @@ class BackupOutcome:
     def incomplete_in(self) -> tuple[str, ...]:
         """The vaults whose part of the point is incomplete or unsealed."""
         return tuple(sorted({*self.descriptor.incomplete_in, *self.unsealed}))
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackupRequest:
+    """The contents of one recovery point.
+
+    Attributes:
+        volumes: the volumes that no source covers, for the descriptor.
+        warnings: warnings from discovering the sources, for the descriptor.
+        part_of: the id of a point that several runs share; see ``drkit.backup.merge_runs``. Empty for a standalone run.
+    """
+
+    sources: Sequence[Source]
+    volumes: Sequence[UncoveredVolume] = ()
+    warnings: Sequence[str] = ()
+    part_of: str = ""
 
 
 class BackupRun:
@@ -116,7 +144,7 @@ class BackupRun:
                 prepare_vaults.write_run_marker(prepared.vault, point)
             try:
                 entries = self._store_all(request.sources, ready, failed)
-                outcome = self._seal(request, self._describe(request, point, adjusted, entries), signer, ready)
+                outcome = self._seal(request, self._build_descriptor(request, point, adjusted, entries), signer, ready)
             except KeyboardInterrupt:
                 self._roll_back()
                 self._remove_markers(ready, point)
@@ -198,7 +226,7 @@ class BackupRun:
         vault_order = {source.name: list(source.vaults) for source in sources}
         return tuple(sorted(entries, key=lambda entry: (entry.name, vault_order[entry.name].index(entry.vault))))
 
-    def _describe(
+    def _build_descriptor(
         self, request: BackupRequest, point: str, created: datetime, stored: Sequence[SourceEntry]
     ) -> Descriptor:
         """Return the unsigned descriptor, or raise the reason why nothing was stored."""
@@ -245,7 +273,7 @@ class BackupRun:
 
     def _report_source_changes(self, vault: str, entries: Sequence[SourceEntry]) -> frozenset[str]:
         """Warn of added and removed sources, and return the names to compare the next point with."""
-        warnings, source_names = removed_sources.compare_source_names(
+        warnings, source_names = selection.compare_source_names(
             prepare_vaults.read_source_names(self._vaults[vault], self._cluster), entries
         )
         for warning in warnings:
@@ -309,3 +337,22 @@ class BackupRun:
     def _remove_markers(self, vaults: Iterable[str], point: str) -> None:
         for name in vaults:
             prepare_vaults.remove_run_marker(self._vaults[name], point)
+
+
+def build_backup_request(config: Config, scope: str | None, *, part_of: str = "") -> BackupRequest:
+    """Discover the sources of a scope, or all of them. A cluster that has no databases yet is not an error.
+
+    Raises:
+        ConfigurationError: the scope has no configured sources, or a source's vault or secret is missing.
+    """
+    available = configured_sources(config)
+    selected = tuple(source for source in available if scope in (None, backup_group(source.kind), source.kind))
+    if not selected and not (scope == DATABASES and config.cluster.kubeconfig is not None):
+        requirement, hint = _REQUIREMENTS[scope or DATABASES]
+        raise ConfigurationError(f"nothing to back up: cluster {config.cluster.name} has no {requirement}", hint)
+    require_source_vaults(config, selected)
+    volumes, warnings = find_uncovered_volumes(available)
+    if scope == DATABASES:
+        # A namespaced account cannot list volumes. The cluster backup reports uncovered volumes anyway.
+        warnings = []
+    return BackupRequest(sources=selected, volumes=volumes, warnings=warnings, part_of=part_of)

@@ -28,19 +28,19 @@ if TYPE_CHECKING:
     _Database = DatabaseSource | CnpgDatabaseSource
 
 
-_NAME, _VALUE = FINAL_SETTING.split("=")
-_SWITCHED = f"""select datname from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid
+_SETTING_NAME, _SETTING_VALUE = FINAL_SETTING.split("=")
+_FINAL_DATABASES_QUERY = f"""select datname from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid
  where s.setrole = 0 and '{FINAL_SETTING}' = any (s.setconfig)"""  # noqa: S608 - a constant
 # Other roles' sessions show no backend_type without pg_read_all_stats.
-_CLIENTS = """select pid from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()
+_CLIENTS_QUERY = """select pid from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()
    and usename is not null and coalesce(backend_type, 'client backend') = 'client backend'"""
 # The session's own value may come from drkit's role, and then says nothing about other clients.
 _IS_READ_ONLY = f"""select current_database(), bool_or(split_part(setting, '=', 2)::bool)
   from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid, unnest(s.setconfig) as setting
  where datname = current_database() and s.setrole = 0
-   and split_part(setting, '=', 1) = '{_NAME}'"""  # noqa: S608 - a constant
+   and split_part(setting, '=', 1) = '{_SETTING_NAME}'"""  # noqa: S608 - a constant
 # TRUNCATE, CREATE and DROP count no rows, but change the files.
-_WRITES = """select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint,
+_WRITE_COUNTERS_QUERY = """select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint,
  (select sum(relfilenode::bigint)::bigint from pg_class where relpersistence <> 't'),
  (select count(*) from pg_prepared_xacts where database = current_database()) from pg_stat_all_tables
  where schemaname !~ '^pg_' or relname in ('pg_largeobject', 'pg_largeobject_metadata')"""
@@ -62,7 +62,7 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
                 ((name, is_read_only),) = session.execute(_IS_READ_ONLY)
                 if not is_read_only:
                     switched.append(source)
-                    session.execute(f"alter database {quote_identifier(name)} set {_NAME} = '{_VALUE}'")
+                    session.execute(f"alter database {quote_identifier(name)} set {_SETTING_NAME} = '{_SETTING_VALUE}'")
                 writes[source.name] = _disconnect_and_count(source, session)
         yield
         for source in databases:
@@ -97,9 +97,9 @@ def reopen(sources: Sequence[Source]) -> list[str]:
 
 def reopen_all(session: SqlSession, condition: str = "") -> bool:
     """Remove the switch from a server's databases, and return whether any had it."""
-    names = session.execute(f"{_SWITCHED} {condition}").fetchall()
+    names = session.execute(f"{_FINAL_DATABASES_QUERY} {condition}").fetchall()
     for (name,) in names:
-        session.execute(f"alter database {quote_identifier(name)} reset {_NAME}")
+        session.execute(f"alter database {quote_identifier(name)} reset {_SETTING_NAME}")
     return bool(names)
 
 
@@ -123,7 +123,7 @@ def _session(source: _Database) -> Iterator[SqlSession]:
         access = PodDatabase(source.kube, source.cluster.namespace, pod, source.database)
     try:
         with closing(access.connect()) as session:
-            session.execute(f"set {_NAME} = off")
+            session.execute(f"set {_SETTING_NAME} = off")
             yield session
     except StatementFailed as error:
         raise SourceFailed(
@@ -133,7 +133,7 @@ def _session(source: _Database) -> Iterator[SqlSession]:
 
 def _disconnect(source: _Database, session: SqlSession) -> None:
     """End the sessions that have the old setting. An ending session also reports its statistics."""
-    pids = ", ".join(str(int(pid)) for (pid,) in session.execute(_CLIENTS)) or "0"
+    pids = ", ".join(str(int(pid)) for (pid,) in session.execute(_CLIENTS_QUERY)) or "0"
     terminate = f"select pg_terminate_backend(pid) from pg_stat_activity where pid in ({pids})"  # noqa: S608 - numbers
     deadline = time.monotonic() + _DISCONNECT_SECONDS
     while session.execute(terminate).fetchall():
@@ -144,7 +144,7 @@ def _disconnect(source: _Database, session: SqlSession) -> None:
 
 def _disconnect_and_count(source: _Database, session: SqlSession) -> tuple[int, int]:
     _disconnect(source, session)
-    ((rows, files, prepared),) = session.execute(_WRITES)
+    ((rows, files, prepared),) = session.execute(_WRITE_COUNTERS_QUERY)
     if prepared:
         raise SourceFailed(f"{source.name} has prepared transactions", "finish them first; see pg_prepared_xacts")
     return int(rows), int(files)

@@ -8,39 +8,47 @@ archives that are never sealed are removed like those of a crashed run.
 from __future__ import annotations
 
 import hashlib
+import os
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
 
 from drkit import __version__
 from drkit.backup import sealing
 from drkit.backup.backup_run import BackupOutcome
 from drkit.backup.sealing import review_point
-from drkit.common.clock import format_timestamp
+from drkit.common import process
+from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.config.sections import DATABASES, source_matches
-from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed
+from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, VerificationFailed
 from drkit.points import archive_names, catalog, signing
-from drkit.points.descriptor import FAILED, decode_descriptor
-from drkit.points.descriptor import Descriptor, SourceEntry
+from drkit.points.descriptor import FAILED, Descriptor, SourceEntry, decode_descriptor
 from drkit.points.missing_archives import record_sealed_point, records_for_descriptor
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.vault import Archive
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from datetime import datetime
 
+    from drkit.cluster.kube.api import KubeApi, Object
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 
+JOB_NAMESPACE_VARIABLE, JOB_NAME_VARIABLE = "DRKIT_JOB_NAMESPACE", "DRKIT_JOB_NAME"
+"""The environment variables that identify the Job."""
+_POLL_SECONDS: Final = 3.0
+
+
 @dataclass
 class _Parts:
     """The partial descriptors and errors, by vault."""
 
-    found: dict[str, Descriptor] = field(default_factory=dict)
+    by_vault: dict[str, Descriptor] = field(default_factory=dict)
     sealed: dict[str, Archive] = field(default_factory=dict)
     """The descriptor archives that an earlier attempt has already stored."""
     merged: Descriptor | None = None
@@ -70,7 +78,7 @@ def seal_merged_point(
             raise next(iter(parts.failed.values()))
         merged = parts.merged or replace(
             _merge_parts(config.cluster.name, point, parts, expected),
-            earlier=records_for_descriptor((vaults[name] for name in sorted(parts.found)), cluster),
+            earlier=records_for_descriptor((vaults[name] for name in sorted(parts.by_vault)), cluster),
         )
         for entry in merged.sources:
             if not entry.ok:
@@ -78,7 +86,7 @@ def seal_merged_point(
         if not any(entry.stored for entry in merged.sources):
             raise BackupFailed("no run stored anything; nothing was sealed", "check the logs of the Job's other pods")
         reviewed = review_point(
-            config, merged, (vaults[name] for name in sorted({*parts.found, *parts.sealed})), reporter
+            config, merged, (vaults[name] for name in sorted({*parts.by_vault, *parts.sealed})), reporter
         )
         merged = parts.merged or reviewed.descriptor
         return BackupOutcome(merged, _seal_all(config, vaults, merged, parts, reporter), reviewed.notices)
@@ -97,7 +105,7 @@ def _read_parts(cluster: str, vaults: Mapping[str, Vault], point: str, verifier:
                 parts.sealed[name] = Archive(descriptor_name, present[descriptor_name])
             if part_name in present:
                 part = _decode_part(catalog.read_descriptor_text(vault, part_name), point, cluster, name, verifier)
-                parts.found[name] = replace(
+                parts.by_vault[name] = replace(
                     part, sources=tuple(_fail_if_missing(source, present) for source in part.sources)
                 )
         except DrkitError as error:
@@ -122,7 +130,7 @@ def _fail_if_missing(entry: SourceEntry, present: Mapping[str, str]) -> SourceEn
 
 def _merge_parts(cluster: str, point: str, parts: _Parts, expected: Iterable[str]) -> Descriptor:
     """Return the merged descriptor. The same parts always give the same bytes."""
-    ordered = [parts.found[name] for name in sorted(parts.found)]
+    ordered = [parts.by_vault[name] for name in sorted(parts.by_vault)]
     entries = [entry for part in ordered for entry in part.sources]
     created = archive_names.point_time(point)
     assert created is not None  # noqa: S101 - a point id contains its time
@@ -169,6 +177,53 @@ def _seal_all(
 
     unsealed = sealing.seal_vaults({entry.vault for entry in merged.sources if entry.stored}, seal_vault, reporter)
     if not unsealed:
-        for name in parts.found:
+        for name in parts.by_vault:
             vaults[name].delete([str(archive_names.ArchiveName(cluster, merged.id, archive_names.PART))])
     return unsealed
+
+
+def get_job(api: KubeApi, environment: Mapping[str, str] = os.environ) -> Object:
+    """Return the Job that this pod belongs to.
+
+    Raises:
+        ConfigurationError: drkit is not running in a Job.
+        KubeRefused: the API server denied the request.
+    """
+    namespace, name = environment.get(JOB_NAMESPACE_VARIABLE, ""), environment.get(JOB_NAME_VARIABLE, "")
+    if not namespace or not name:
+        message = f"sealing: {JOB_NAMESPACE_VARIABLE} and {JOB_NAME_VARIABLE} do not name a Job"
+        raise ConfigurationError(message, "run it only in the pods from `cronjobs render`")
+    return api.get(f"/apis/batch/v1/namespaces/{quote(namespace, safe='')}/jobs/{quote(name, safe='')}")
+
+
+def job_point_id(job: Object) -> str:
+    """Return the id of the recovery point that the Job's pods create together."""
+    metadata = job["metadata"]
+    return archive_names.shared_point_id(parse_timestamp(metadata["creationTimestamp"]), str(metadata["uid"]))
+
+
+def others_are_done(job: Object, own_index: int) -> bool:
+    """Return whether all other pods have completed or failed permanently."""
+    status = job.get("status") or {}
+    completed = parse_indexes(str(status.get("completedIndexes") or ""))
+    failed = parse_indexes(str(status.get("failedIndexes") or ""))
+    return set(range(int(job["spec"]["completions"]))) - {own_index} <= completed | failed
+
+
+def parse_indexes(text: str) -> set[int]:
+    """Expand a list of ranges from a Job's status, such as ``0-2,5``.
+
+    See https://kubernetes.io/docs/concepts/workloads/controllers/job/#backoff-limit-per-index
+    """
+    numbers: set[int] = set()
+    for part in filter(None, text.split(",")):
+        first, _, last = part.partition("-")
+        numbers.update(range(int(first), int(last or first) + 1))
+    return numbers
+
+
+def wait_for_others(fetch_job: Callable[[], Object], pause: Callable[[float], None] = process.pause) -> Object:
+    """Wait until all other pods have finished, and return the Job. The caller has the last index."""
+    while not others_are_done(job := fetch_job(), int(job["spec"]["completions"]) - 1):
+        pause(_POLL_SECONDS)
+    return job

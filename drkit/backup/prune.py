@@ -16,7 +16,7 @@ from drkit.backup import prepare_vaults
 from drkit.common.config.sections import WAL
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.text_format import first_lines
-from drkit.points import accepted_losses, archive_names, removed_sources, retention, shrinkage
+from drkit.points import accepted_losses, archive_names, retention, selection
 from drkit.points.catalog import build_catalog, list_vaults, open_descriptor
 from drkit.points.missing_archives import (
     find_missing_archives,
@@ -106,7 +106,7 @@ class PruneRun:
         self._clock = clock
         self._reporter = reporter
 
-    def execute(self, *, carry_out: bool, accepted: Collection[str] = ()) -> list[PruneResult]:
+    def execute(self, *, apply: bool, accepted: Collection[str] = ()) -> list[PruneResult]:
         """Apply each vault's retention rules.
 
         Args:
@@ -119,10 +119,10 @@ class PruneRun:
             DrkitError: a vault is unreachable. It may hold the only complete copy of a point, so nothing is removed.
         """
         with ExitStack() as stack:
-            if carry_out:
+            if apply:
                 self._lock(stack, "drkit prune")
             states, catalog = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
-            expired = self._expired_wal(accepted, record=carry_out)
+            expired = self._expired_wal(accepted, record=apply)
             results = []
             unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
@@ -136,8 +136,8 @@ class PruneRun:
                 results.append(
                     PruneResult(state.vault.name, kept, [point.id for point in points if point.id not in kept])
                 )
-            if carry_out:
-                self._snapshot(states)
+            if apply:
+                self._snapshot_storage_boxes(states)
                 for vault, names in expired.items():
                     self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
@@ -148,7 +148,7 @@ class PruneRun:
     def _expired_wal(self, accepted: Collection[str], *, record: bool) -> dict[str, list[str]]:
         if not self._config.continuous:
             return {}
-        from drkit.backup.continuous.maintenance import plan_pruning  # noqa: PLC0415 - slow import
+        from drkit.backup.wal_maintenance import plan_pruning  # noqa: PLC0415 - slow import
 
         archive = WalArchive(self._config, self._vaults, self._reporter)
         return plan_pruning(archive, self._clock.now(), accepted, record=record)
@@ -169,8 +169,8 @@ class PruneRun:
                 raise PreflightFailed(
                     f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
                 )
-            _require_dispensable(point, catalog.points, removed_sources.expected_sources(self._config))
-            self._snapshot(states)
+            _require_dispensable(point, catalog.points, selection.expected_sources(self._config))
+            self._snapshot_storage_boxes(states)
             for state in states:
                 if state.vault.name in point.vaults or point.copies_in(state.vault.name):
                     self._remove(state, [point.id], {other.id for other in catalog.points})
@@ -179,7 +179,7 @@ class PruneRun:
         for name, vault in self._vaults.items():
             stack.enter_context(acquire_vault_lock(vault, command, self._config.vaults[name].lock_wait, self._reporter))
 
-    def _snapshot(self, states: Iterable[_VaultState]) -> None:
+    def _snapshot_storage_boxes(self, states: Iterable[_VaultState]) -> None:
         in_use = [state.vault.name for state in states if state.listing.archives]
         storage_box.snapshot_before_pruning(self._config, in_use, self._clock.now(), self._reporter)
 
@@ -315,10 +315,10 @@ class PruneRun:
             )
 
 
-def _require_dispensable(point: Point, points: Sequence[Point], configured: removed_sources.ExpectedSources) -> None:
+def _require_dispensable(point: Point, points: Sequence[Point], configured: selection.ExpectedSources) -> None:
     refusal = f"cannot drop {point.id}"
     for vault in point.vaults:
-        if reason := shrinkage.protected_points(points, vault).get(point.id):
+        if reason := retention.protected_points(points, vault).get(point.id):
             raise PreflightFailed(f"{refusal}: {reason}", "review and accept the change first: drkit status")
     others = [other for other in points if other.id != point.id]
     complete = {source.name for other in others for source in other.complete_sources}
@@ -326,7 +326,7 @@ def _require_dispensable(point: Point, points: Sequence[Point], configured: remo
         name for other in others for name in other.verification_times()
     }
     for source in point.complete_sources:
-        if removed_sources.is_removed(source.name, source.kind, points, configured):
+        if selection.is_removed(source.name, source.kind, points, configured):
             continue
         if source.name not in complete:
             raise PreflightFailed(

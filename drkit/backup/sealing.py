@@ -17,9 +17,8 @@ from drkit.common import state
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, catalog, removed_sources, shrinkage, signing
-from drkit.points.descriptor import FILE, encode_descriptor, encode_summary
-from drkit.points.descriptor import Shrinkage, Summary
+from drkit.points import archive_names, catalog, retention, selection, signing
+from drkit.points.descriptor import DESCRIPTOR_FILE, Shrinkage, Summary, encode_descriptor, encode_summary
 from drkit.points.missing_archives import read_recorded_archives, record_sealed_point
 from drkit.points.point import Point
 from drkit.vault.vault import Archive, VaultListing
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.points.descriptor import Descriptor, SourceEntry
-    from drkit.points.shrinkage import Counts, ShrinkageNotice
+    from drkit.points.retention import Counts, ShrinkageNotice
     from drkit.points.signing import Signer
     from drkit.vault.vault import Vault
 
@@ -66,14 +65,14 @@ def review_point(
         losses += [*history.shrunk_sources(points), *history.removed_sources(points)]
         earlier += points
     return PointReview(
-        descriptor=replace(descriptor, shrinkage=tuple(losses), follows=_dated_later(descriptor, earlier)),
-        notices=shrinkage.shrinkage_notices(
-            [*((descriptor.id, loss) for loss in losses), *shrinkage.unaccepted_losses(earlier)]
+        descriptor=replace(descriptor, shrinkage=tuple(losses), follows=_points_dated_later(descriptor, earlier)),
+        notices=retention.shrinkage_notices(
+            [*((descriptor.id, loss) for loss in losses), *retention.unaccepted_losses(earlier)]
         ),
     )
 
 
-def _dated_later(descriptor: Descriptor, earlier: Iterable[Point]) -> tuple[str, ...]:
+def _points_dated_later(descriptor: Descriptor, earlier: Iterable[Point]) -> tuple[str, ...]:
     now = parse_timestamp(max(descriptor.created, descriptor.finished))
     ids = {point_id for point in earlier for point_id in (point.id, *point.summary.follows)}
     return tuple(sorted(point_id for point_id in ids if (archive_names.point_time(point_id) or now) > now))
@@ -95,11 +94,11 @@ class _VaultHistory:
 
     def points(self) -> Sequence[Point]:
         """Return the earlier points that retention keeps, newest first."""
-        points = self._recorded()
-        recent = self._copies(point for point in points if abs(self._created - point.created) < _STALE_AFTER)
+        points = self._recorded_points()
+        recent = self._copies_by_source(point for point in points if abs(self._created - point.created) < _STALE_AFTER)
         is_current = recent and all(source.name in recent for source in self._sources)
         # The user may have accepted shrinkage on another machine.
-        if is_current and not shrinkage.unaccepted_losses(points):
+        if is_current and not retention.unaccepted_losses(points):
             return points
         try:
             listing = catalog.list_vault(self._cluster, self._vault)
@@ -109,14 +108,14 @@ class _VaultHistory:
         record_sealed_point(
             self._vault, self._cluster, listing, self._config.vaults[self._vault.name].keep, self._verifier
         )
-        return self._recorded()
+        return self._recorded_points()
 
     def shrunk_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield what the sources of the new point have lost, and record their counts for the next backup."""
         file = state.state_dir() / "vaults" / f"{self._vault.identity}.{self._cluster}.counts.json"
         recorded = state.read_strings(file)
         counts = {point.id: json.loads(recorded[point.id]) for point in points if point.id in recorded}
-        copies = self._copies(points)
+        copies = self._copies_by_source(points)
         for source in self._sources:
             partial = [point.id for point, copy in copies[source.name] if not copy.ok]
             earlier: dict[str, Counts] = {}
@@ -127,13 +126,13 @@ class _VaultHistory:
                     counts[point.id] = self._read_counts(point)
                 if source.name in counts[point.id]:
                     earlier[point.id] = counts[point.id][source.name]
-            yield from shrinkage.detect_shrinkage(source, earlier, self._config.shrinkage.ignore, partial=partial)
+            yield from retention.detect_shrinkage(source, earlier, self._config.shrinkage.ignore, partial=partial)
         counts[self._new.id] = self._measure(self._new)
         state.write_durably(file, json.dumps({point: json.dumps(sizes) for point, sizes in counts.items() if sizes}))
 
     def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield the databases and volumes that the new point is the first to find removed."""
-        new, configured = self._new, removed_sources.expected_sources(self._config)
+        new, configured = self._new, selection.expected_sources(self._config)
         with_new = [Point(Summary(new.id, new.cluster, new.created, new.complete, new.sources, ""), {}), *points]
         seen = {source.name for source in new.sources}
         for point in points:
@@ -142,18 +141,20 @@ class _VaultHistory:
                 if name in seen or not self._is_watched(name, kind):
                     continue
                 seen.add(name)
-                was_removed = removed_sources.is_removed(name, kind, points, configured)
-                if not was_removed and removed_sources.is_removed(name, kind, with_new, configured):
+                was_removed = selection.is_removed(name, kind, points, configured)
+                if not was_removed and selection.is_removed(name, kind, with_new, configured):
                     yield Shrinkage(source=name, vault=source.vault, last_good=point.id, description="no longer found")
 
     def _is_watched(self, name: str, kind: str) -> bool:
-        return kind in shrinkage.KINDS and not shrinkage.is_ignored(name, self._config.shrinkage.ignore)
+        return kind in retention.SHRINKAGE_KINDS and not retention.is_shrinkage_ignored(
+            name, self._config.shrinkage.ignore
+        )
 
-    def _recorded(self) -> Sequence[Point]:
+    def _recorded_points(self) -> Sequence[Point]:
         listing = read_recorded_archives(self._vault, self._cluster).listing(self._vault.name)
         return catalog.build_catalog(self._cluster, [listing], self._verifier).points
 
-    def _copies(self, points: Iterable[Point]) -> defaultdict[str, list[tuple[Point, SourceEntry]]]:
+    def _copies_by_source(self, points: Iterable[Point]) -> defaultdict[str, list[tuple[Point, SourceEntry]]]:
         by_source = defaultdict(list)
         for point in points:
             for source in point.summary.stored_sources:
@@ -170,9 +171,9 @@ class _VaultHistory:
 
     def _measure(self, descriptor: Descriptor) -> dict[str, Counts]:
         return {
-            source.name: shrinkage.measure_content(source)
+            source.name: retention.measure_content(source)
             for source in descriptor.sources
-            if source.vault == self._vault.name and source.stored and source.kind in shrinkage.KINDS
+            if source.vault == self._vault.name and source.stored and source.kind in retention.SHRINKAGE_KINDS
         }
 
 
@@ -203,7 +204,7 @@ def sign_descriptor(
 def store_seal(vault: Vault, seal: Seal) -> Archive:
     """Store a signed descriptor, record it locally and return its archive."""
     with MemoryStream(seal.full_text) as stream:
-        stored = vault.store(str(seal.name), stream, file_name=FILE, comment=seal.comment)
+        stored = vault.store(str(seal.name), stream, file_name=DESCRIPTOR_FILE, comment=seal.comment)
     prepare_vaults.write_last_sealed(vault, seal.name.cluster, seal.created)
     if seal.name.part == archive_names.DESCRIPTOR:
         catalog.cache_descriptor(vault, stored.archive, seal.comment, seal.full_text)

@@ -15,18 +15,17 @@ from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import (
-    ConnectionCut,
     DrkitError,
     NoRepository,
     PreflightFailed,
     SourceFailed,
-    StartAgain,
+    SourceInterrupted,
+    VaultConnectionLost,
     VaultFull,
 )
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
-from drkit.points.descriptor import FAILED, OK, PARTIAL
-from drkit.points.descriptor import SourceEntry
+from drkit.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -51,7 +50,7 @@ CLOCK_TOLERANCE_SECONDS = 120
 _PREPARE_AHEAD = 2
 """How many archives to prepare while one is stored. Small sources finish faster than Borg starts."""
 _MAX_SHOWN = 3
-_SOURCE_ERRORS = (SourceFailed, PreflightFailed, ConnectionCut)
+_SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
 
 
@@ -162,9 +161,9 @@ class VaultWriter:
             lock.release()
             raise
 
-    def _prepare(self, upto: int) -> None:
+    def _prepare(self, count: int) -> None:
         self._preparing += [
-            self._preparer.submit(self._prepare_one, source) for source in self._sources[len(self._preparing) : upto]
+            self._preparer.submit(self._prepare_one, source) for source in self._sources[len(self._preparing) : count]
         ]
 
     def report_failure(self, source: Source, error: DrkitError, started: str) -> SourceEntry:
@@ -204,7 +203,7 @@ class VaultWriter:
                 try:
                     opened = self._start_source(source) if attempt else opening.result()
                     return self._store_once(position, opened, started)
-                except StartAgain as error:
+                except SourceInterrupted as error:
                     if attempt == len(RETRY_DELAYS):
                         raise
                     self._reporter.note(f"{self._label(source)}: {error.message}; retrying")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,10 +21,13 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_points
-from drkit.cli.harden import harden
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from drkit.audit.evaluate import AuditResult
+    from drkit.cluster.declared_patches import PatchResult
+    from drkit.common.config.model import Config
 
 
 FINDINGS_EXIT_CODE = 23
@@ -144,3 +148,58 @@ def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path
             html_file.write_text(mask(render_html(result, load_pages_by_path(runbook_directory()))), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {error.filename}: {error.strerror}", "choose another path") from error
+
+
+@handle_errors
+def harden(
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+    plan: Annotated[bool, typer.Option("--plan", help="Show what would change, and change nothing.")] = False,
+) -> None:
+    """Apply the patches in drkit.yaml that the cluster has lost."""
+    from drkit.cluster.declared_patches import select_drifted
+    from drkit.common.config.loader import find_config, load_config
+
+    config = load_config(find_config(config_file))
+    results = _reconcile_patches(config, plan=plan)
+    pending = select_drifted(results)
+    if as_json:
+        patches = [result.as_json() for result in results]
+        show_json({"cluster": config.cluster.name, "plan": plan, "drifted": len(pending), "patches": patches})
+    else:
+        _print_patch_results(results)
+    if pending:
+        raise typer.Exit(FINDINGS_EXIT_CODE if plan else 3)
+
+
+def _reconcile_patches(config: Config, *, plan: bool) -> Sequence[PatchResult]:
+    from drkit.cluster import addons, lease
+    from drkit.cluster.declared_patches import apply_declared_patches, check_patches
+    from drkit.cluster.kube import connect
+    from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+    from drkit.common.errors import ConfigurationError
+
+    if not config.patches:
+        return ()
+    api = connect.connect_cluster(config.cluster)
+    if api is None:
+        raise ConfigurationError(
+            "cluster.kubeconfig is not set, and patches are applied through the cluster's API",
+            "set cluster.kubeconfig in drkit.yaml",
+        )
+    if plan:
+        return (*check_patches(api, config.patches), *addons.check_addons(config, api))
+    lease_api = connect.connect_cluster(config.cluster, FAIL_FAST_LIMITS)
+    assert lease_api is not None  # noqa: S101 - same configuration as api
+    with lease.acquire_lease(lease_api, "harden", on_wait=lambda message: print(message, file=sys.stderr)):
+        # Make k3s skip its AddOns first, or it could revert the patches.
+        skipped = addons.skip_packaged_addons(config, api)
+        return (*apply_declared_patches(api, config.patches), *skipped, *addons.install_owned_addons(config, api))
+
+
+def _print_patch_results(results: Sequence[PatchResult]) -> None:
+    from drkit.cluster.declared_patches import format_patch_results
+    from drkit.common.redaction import mask
+
+    for line in format_patch_results(results):
+        print(mask(line))

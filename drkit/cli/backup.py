@@ -123,11 +123,11 @@ def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, 
     """Store the WAL of each continuously archived server, and a base backup if one is due."""
     if not config.continuous:
         return {}
-    from drkit.backup.continuous.base_backup import back_up_stream
-    from drkit.backup.continuous.streams import configured_streams
+    from drkit.backup.wal_archiver import back_up_stream
+    from drkit.backup.wal_streams import configured_streams
     from drkit.common.clock import format_timestamp
     from drkit.points.wal_archive import WalArchive
-    from drkit.vault.configured import open_vaults
+    from drkit.vault.borg import open_vaults
 
     archive = WalArchive(config, open_vaults(config), progress)
     results: dict[str, dict[str, Any]] = {}
@@ -145,16 +145,15 @@ def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, 
 
 def _run_backup(scope: BackupScope | None, config: Config, progress: Reporter) -> BackupOutcome | None:
     """Run the backup. Return None if only databases were requested and the cluster has none yet."""
-    from drkit.backup import indexed_job
-    from drkit.backup.backup_request import build_backup_request
-    from drkit.backup.backup_run import BackupRun
+    from drkit.backup import merge_runs
+    from drkit.backup.backup_run import BackupRun, build_backup_request
     from drkit.common.clock import SystemClock
-    from drkit.vault.configured import open_vaults
+    from drkit.vault.borg import open_vaults
 
     vaults = open_vaults(config)  # connects while the sources are discovered
     part_of = ""
     if config.sealing == "later":
-        part_of = indexed_job.shared_point_id(indexed_job.get_job(_connect_in_cluster()))
+        part_of = merge_runs.job_point_id(merge_runs.get_job(_connect_in_cluster()))
     request = build_backup_request(config, scope, part_of=part_of)
     if not request.sources:
         return None
@@ -163,17 +162,17 @@ def _run_backup(scope: BackupScope | None, config: Config, progress: Reporter) -
 
 def _seal_job_archives(config: Config, progress: Reporter) -> BackupOutcome:
     """Wait for the other pods of the Job, then connect to the vaults and seal their archives as one point."""
-    from drkit.backup import indexed_job
+    from drkit.backup import merge_runs
     from drkit.backup.merge_runs import seal_merged_point
     from drkit.common.config.sections import source_names
-    from drkit.vault.configured import open_vaults
+    from drkit.vault.borg import open_vaults
 
     api = _connect_in_cluster()
     progress.note("waiting for the other pods of this Job")
-    job = indexed_job.wait_for_others(lambda: indexed_job.get_job(api))
+    job = merge_runs.wait_for_others(lambda: merge_runs.get_job(api))
     expected = [name for database in config.databases for name in source_names(database)]
     shares = {name: vault for name, vault in open_vaults(config).items() if name != BackupScope.DATABASES}
-    return seal_merged_point(config, shares, indexed_job.shared_point_id(job), expected, progress)
+    return seal_merged_point(config, shares, merge_runs.job_point_id(job), expected, progress)
 
 
 def _connect_in_cluster() -> KubeApi:

@@ -25,10 +25,10 @@ from drkit.common.text_format import fit_table, printable, printable_lines, wrap
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from drkit.backup.continuous.maintenance import ContinuousStatus
+    from drkit.backup.wal_maintenance import ContinuousStatus
     from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
-    from drkit.monitor.status.assess import StatusAssessment
+    from drkit.monitor.status_assessment import StatusAssessment
     from drkit.points.catalog import Catalog
     from drkit.points.signing import Verifier
     from drkit.vault.borg import BorgVault
@@ -82,7 +82,7 @@ class CommandSetup:
         """Return the recovery periods and the lag of each source with ``continuous: true``."""
         if not self.config.continuous:
             return ()
-        from drkit.backup.continuous.maintenance import continuous_status
+        from drkit.backup.wal_maintenance import continuous_status
         from drkit.common.clock import SystemClock
         from drkit.points.wal_archive import WalArchive
 
@@ -117,7 +117,7 @@ def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float 
     """
     from drkit.common.config.loader import find_config, load_config
     from drkit.points.signing import load_verifier
-    from drkit.vault.configured import open_vaults
+    from drkit.vault.borg import open_vaults
 
     file = find_config(config_file)
     config = load_config(file)
@@ -134,25 +134,25 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     """Return the cluster's status, and the error if no vault could be read."""
     from drkit.common.clock import SystemClock
     from drkit.common.config.loader import read_config_text
-    from drkit.monitor.status import status_facts
-    from drkit.monitor.status.assess import assess_status
-    from drkit.monitor.status.status_facts import gather_facts
+    from drkit.monitor import status_facts
+    from drkit.monitor.status_assessment import assess_status
+    from drkit.monitor.status_facts import gather_facts
     from drkit.points import catalog
     from drkit.points.archive_names import slug
     from drkit.points.missing_archives import read_all_recorded_archives
-    from drkit.schedule import job_status
+    from drkit.schedule import job_records
 
     # Read the records first: a backup sealed after the vaults were listed would look missing.
     recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
     listings = catalog.list_vaults(slug(setup.config.cluster.name), setup.vaults)
     now = SystemClock().now()
-    job_states = job_status.read_job_facts(setup.config, setup.file, now)
+    job_states = job_records.read_job_facts(setup.config, setup.file, now)
     escrow_state = status_facts.read_escrow_facts(setup.config, read_config_text(setup.file))
     collected = gather_facts(
         setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
     )
     collected = replace(
-        collected, scheduler=job_status.read_scheduler_facts(setup.config), continuous=setup.continuous_status()
+        collected, scheduler=job_records.read_scheduler_facts(setup.config), continuous=setup.continuous_status()
     )
     return assess_status(collected), listings.fatal_error
 
@@ -186,18 +186,18 @@ def is_verbose() -> bool:
 @contextmanager
 def _diagnostic_log() -> Iterator[None]:
     """Show the diagnostic log if requested, and save it if the command fails."""
-    from drkit.common import diagnostics, progress
+    from drkit.common import progress
 
     def show(message: str) -> None:
         log = progress.JsonLog() if progress.json_logs_enabled() else progress.TextLog()
         log.emit(progress.LogLevel.INFO, message)
 
-    with diagnostics.capture(show if is_verbose() else None):
+    with progress.capture_log(show if is_verbose() else None):
         try:
             yield
         except typer.Exit as end:
             if end.exit_code not in {0, UsageError.exit_code}:
-                diagnostics.save_log(f"drkit {' '.join(sys.argv[1:])}: exit code {end.exit_code}")
+                progress.save_log(f"drkit {' '.join(sys.argv[1:])}: exit code {end.exit_code}")
             raise
 
 
@@ -218,13 +218,13 @@ def _error_exit(*, as_json: bool) -> Iterator[None]:
         sys.stderr.close()  # the reader closed the pipe, so exit quietly
         raise typer.Exit(1) from None
     except Exception as error:  # noqa: BLE001 - report unexpected errors with the documented exit code
-        from drkit.common import diagnostics
+        from drkit.common import progress
 
         if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
             message = f"this machine's disk is full: {error}"
             _fail(PreflightFailed(message, "free disk space; see df -h"), as_json=as_json)
         for frame in traceback.format_tb(error.__traceback__):
-            diagnostics.remember(frame.rstrip())
+            progress.buffer_message(frame.rstrip())
         hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
         _fail(DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint), as_json=as_json)
 
@@ -248,17 +248,19 @@ def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
 
 def error_as_json(error: DrkitError) -> dict[str, Any]:
     """Return the part of a command's JSON document that reports an error."""
-    return {"error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "transient": error.transient}}
+    return {
+        "error": {"code": error.exit_code, "message": error.message, "hint": error.hint, "transient": error.transient}
+    }
 
 
 def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | None = None) -> None:
     """Print an error to stderr in the configured log format."""
-    from drkit.common import diagnostics, progress
+    from drkit.common import progress
 
     if progress.json_logs_enabled():
         progress.JsonLog().emit(progress.LogLevel.ERROR, message, code=code, hint=hint or None)
         return
-    diagnostics.remember(f"{prefix}{message}")
+    progress.buffer_message(f"{prefix}{message}")
     print(printable_lines(mask(f"{prefix}{message}")), file=sys.stderr)
     if hint:
         print(printable_lines(mask(f"hint: {hint}")), file=sys.stderr)

@@ -61,7 +61,7 @@ def complete_vaults(ctx: typer.Context) -> list[str]:
 
 def complete_scenarios(ctx: typer.Context) -> list[str]:
     """Return the built-in scenarios and the user's own."""
-    from drkit.drill.scenario.scenario_files import find_scenarios
+    from drkit.drill.scenario_files import find_scenarios
 
     with suppress(DrkitError):
         return _safe_names(scenario.name for scenario in find_scenarios(_config_file(ctx)))

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from drkit.drill.report.verdict_text import SkippedScenario
     from drkit.drill.resolved_scenario import Drill, DrillPrediction
     from drkit.drill.run_suite import DrillPreview, SuiteRun
-    from drkit.drill.scenario.model import Scenario
-    from drkit.drill.scenario.scenario_files import ScenarioFile
+    from drkit.drill.scenario_files import ScenarioFile
+    from drkit.drill.scenario_model import Scenario
     from drkit.drill.verdict import Verdict
 
 
@@ -72,7 +72,7 @@ def list_scenarios(
     with the same name.
     """
     from drkit.drill import history
-    from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios, schema_text
+    from drkit.drill.scenario_files import find_scenarios, load_scenarios, schema_text
 
     if schema:
         print(schema_text(), end="")
@@ -147,7 +147,7 @@ def run(
     from drkit.common.config.loader import find_config
     from drkit.common.errors import UsageError
     from drkit.drill.run_suite import SuiteRunner
-    from drkit.drill.scenario.scenario_files import find_scenario, load_scenarios, load_suite
+    from drkit.drill.scenario_files import find_scenario, load_scenarios, load_suite
 
     if bool(names) == bool(suite):
         raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
@@ -216,8 +216,7 @@ def report(
     """
     from drkit.common.errors import UsageError
     from drkit.drill import history
-    from drkit.drill.judge import record_file
-    from drkit.drill.report import report_files
+    from drkit.drill.judge import judge
 
     if record is not None and trend:
         raise UsageError("expected either RECORD or --trend SCENARIO")
@@ -227,15 +226,15 @@ def report(
     path = record or history.newest_record()
     if path is None:
         raise UsageError("no drill was run on this machine", "specify a record, or run a drill: drkit drill run NAME")
-    verdict = record_file.judge_file(path)
+    verdict = judge.judge_file(path)
     try:
-        reports = report_files.write_reports(path, verdict)
+        reports = history.write_reports(path, verdict)
     except OSError as error:
         raise UsageError(
             f"{path}: cannot write the reports: {error.strerror}", "copy the record to a writable directory"
         ) from error
     if as_json:
-        show_json(report_files.verdict_json(verdict, reports))
+        show_json(history.verdict_json(verdict, reports))
     else:
         _print_verdict(verdict, reports.page)
     raise typer.Exit(verdict.exit_code)
@@ -244,15 +243,14 @@ def report(
 def _report_trend(scenario: str, *, as_json: bool) -> None:
     from drkit.common.errors import UsageError
     from drkit.drill import history
-    from drkit.drill.report import report_files
     from drkit.drill.report.trend import build_trend, render_trend
 
-    verdicts, unreadable = report_files.read_verdicts(history.drills_dir())
+    verdicts, unreadable = history.read_verdicts(history.drills_dir())
     trend = build_trend(scenario, verdicts)
     if not trend.runs:
         available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
         raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
-    page = report_files.write_trend(history.drills_dir(), trend)
+    page = history.write_trend(history.drills_dir(), trend)
     if as_json:
         show_json({**trend.as_json(), "page": str(page), "unreadable": unreadable})
         return
@@ -279,10 +277,11 @@ def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario
 
 
 def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
-    from drkit.drill.report import report_files, verdict_text
+    from drkit.drill import history
+    from drkit.drill.report import verdict_text
 
     if as_json:
-        verdicts = [report_files.verdict_json(verdict, reports) for verdict, reports in result.verdicts]
+        verdicts = [history.verdict_json(verdict, reports) for verdict, reports in result.verdicts]
         show_json({**result.total.as_json(), "verdicts": verdicts, "reports": [str(path) for path in result.reports]})
         return
     for verdict, reports in result.verdicts:

@@ -7,14 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import (
-    ConfigOption,
-    JsonOption,
-    exit_codes_help,
-    handle_errors,
-    reporter,
-    show_json,
-)
+from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, show_json
 from drkit.cli.completion import complete_vaults
 from drkit.common.text_format import printable
 
@@ -105,7 +98,9 @@ def check(
 
     if identity is None:
         file = find_config(config_file)
-        _report_escrow_status(export_bundle.compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json)
+        _report_escrow_status(
+            export_bundle.compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json
+        )
         return
     if bundle is None:
         last = export_bundle.read_export_record(load_config(find_config(config_file)).cluster.name)
@@ -116,12 +111,17 @@ def check(
     results = verify_bundle(contents)
     if as_json:
         show_json(
-            {"ok": True, "created": contents.manifest.get("created"), "vaults": [result.as_json() for result in results]}
+            {
+                "ok": True,
+                "created": contents.manifest.get("created"),
+                "vaults": [result.as_json() for result in results],
+            }
         )
         return
     print(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
     for result in results:
-        print(f"vault {printable(result.vault)}: {printable(result.message)}{f' ({result.point})' if result.point else ''}")
+        point = f" ({result.point})" if result.point else ""
+        print(f"vault {printable(result.vault)}: {printable(result.message)}{point}")
 
 
 def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_json: bool) -> None:

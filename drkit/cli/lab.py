@@ -132,22 +132,22 @@ def balancer(
     The defaults are those of the reference cluster.
     """
     from drkit.common.errors import PreflightFailed, UsageError
-    from drkit.lab.haproxy_config import HaproxyCheck
+    from drkit.lab.routing_config import HaproxyCheck
 
     try:
         check = HaproxyCheck(interval, timeout, retries)
     except ValueError as error:
         raise UsageError(f"Hetzner does not support this health check: {error}") from error
 
-    from drkit.lab import containers, docker_engine, traffic_routing
+    from drkit.lab import containers, docker_engine, running_lab
     from drkit.lab.topology import ContainerRole
 
     client = docker_engine.connect()
     layout = containers.find_lab(client, name)
-    container = None if layout is None else containers.get(client, layout.first(ContainerRole.BALANCER).name)
+    container = None if layout is None else containers.find_container(client, layout.first(ContainerRole.BALANCER).name)
     if container is None:
         raise PreflightFailed(f"there is no lab {name}", f"create it: drkit lab up --name {name}")
-    traffic_routing.set_health_check(container, check)
+    running_lab.set_health_check(container, check)
     if as_json:
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:

@@ -13,13 +13,11 @@ from drkit.cli import (
     audit,
     backup,
     check,
-    cronjobs,
     drill,
     init,
     keys,
     lab,
     points,
-    prune,
     restore,
     runbook,
     schedule,
@@ -52,7 +50,7 @@ backup.add_to(app)
 points.add_to(app)
 verify.add_to(app)
 restore.add_to(app)
-prune.add_to(app)
+vault.add_prune_to(app)
 vault.add_to(app)
 status.add_to(app)
 drill.add_to(app)
@@ -60,7 +58,7 @@ audit.add_to(app)
 runbook.add_to(app)
 keys.add_to(app)
 schedule.add_to(app)
-cronjobs.add_to(app)
+schedule.add_cronjobs_to(app)
 lab.add_to(app)
 support_bundle.add_to(app)
 style_commands(app)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import stat
 from dataclasses import asdict, replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -20,19 +22,22 @@ from drkit.cli.common import (
     show_json,
 )
 from drkit.cli.completion import complete_points
-from drkit.cli.point_files import files
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from drkit.cli.common import CommandSetup
     from drkit.points.catalog import Catalog
     from drkit.points.descriptor import Descriptor
     from drkit.points.diff import PointDifference
-    from drkit.points.point import Point
+    from drkit.points.point import Point, SourceCopies
 
 
 _EXIT_CODES = (10, 11, 12, 15)
+
+
+_END_OF_YEAR_9999 = 253_402_300_799
 
 
 def add_to(app: typer.Typer) -> None:
@@ -41,7 +46,7 @@ def add_to(app: typer.Typer) -> None:
     group.callback(invoke_without_command=True)(points)
     group.command("list", epilog=exit_codes_help(*_EXIT_CODES))(list_points)
     group.command("show", epilog=exit_codes_help(*_EXIT_CODES, 13))(show)
-    group.command("files", epilog=exit_codes_help(*_EXIT_CODES, 13))(files)
+    group.command("files", epilog=exit_codes_help(*_EXIT_CODES, 13))(list_files)
     group.command("diff", epilog=exit_codes_help(*_EXIT_CODES, 13))(diff)
     group.command("accept", epilog=exit_codes_help(*_EXIT_CODES))(accept)
     group.command("drop", epilog=exit_codes_help(*_EXIT_CODES, 13, 16))(drop)
@@ -55,7 +60,7 @@ def points(context: typer.Context, config_file: ConfigOption = None, as_json: Js
     Without a subcommand, list them.
     """
     if context.invoked_subcommand is None:
-        _list(config_file, as_json=as_json)
+        _show_catalog(config_file, as_json=as_json)
     else:  # options before the subcommand apply to it
         context.default_map = {context.invoked_subcommand: {"config_file": config_file, "as_json": as_json}}
 
@@ -63,10 +68,10 @@ def points(context: typer.Context, config_file: ConfigOption = None, as_json: Js
 @handle_errors
 def list_points(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the recovery points, newest first."""
-    _list(config_file, as_json=as_json)
+    _show_catalog(config_file, as_json=as_json)
 
 
-def _list(config_file: Path | None, *, as_json: bool) -> None:
+def _show_catalog(config_file: Path | None, *, as_json: bool) -> None:
     from drkit.common.errors import WrongKey
 
     setup = set_up(config_file)
@@ -269,7 +274,7 @@ def accept(
     """
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
-    from drkit.points import accepted_losses, shrinkage, signing
+    from drkit.points import accepted_losses, retention, signing
 
     if bool(point) == accept_all:
         raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
@@ -278,7 +283,7 @@ def accept(
     for problem in catalog.problems:
         reporter().warn(problem.message)
     selected = catalog.points if accept_all else [catalog.find(point)]
-    messages = [notice.message for notice in shrinkage.shrinkage_notices(shrinkage.unaccepted_losses(selected))]
+    messages = [notice.message for notice in retention.shrinkage_notices(retention.unaccepted_losses(selected))]
     if messages:
         consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
         require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
@@ -319,3 +324,54 @@ def drop(
         show_json({"dropped": point_id})
     else:
         print(f"recovery point {point_id}: deleted")
+
+
+@handle_errors
+def list_files(
+    point: Annotated[str, typer.Argument(help="The point's id, or latest for the volume's newest backup.")],
+    source: Annotated[str, typer.Argument(help="The volume, as volumes/NAMESPACE/CLAIM.")],
+    path: Annotated[str, typer.Option("--path", help="List only this file or directory.")] = ".",
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List the files in the backup of a volume."""
+    from drkit.cluster.nodes.volume_archive import printable_name
+    from drkit.common.clock import format_timestamp
+    from drkit.points.archive_reader import is_within, list_volume_files, parse_volume_paths
+
+    paths, setup = parse_volume_paths([path]), set_up(config_file)
+    point_id, copies = _find_volume(setup, point, source)
+    files_by_name = copies.with_fallback(
+        lambda: list_volume_files(setup.vaults[copies[source].vault], copies[source], paths), reporter().warn
+    )
+    entries = [
+        {
+            "mode": stat.filemode(file.mode),
+            "size": file.size,
+            "modified": format_timestamp(datetime.fromtimestamp(min(max(file.modified, 0), _END_OF_YEAR_9999), UTC)),
+            "path": printable_name(name),
+        }
+        for name, file in files_by_name.items()
+        if name != "." and is_within(name, paths)
+    ]
+    if as_json:
+        show_json({"point": point_id, "source": source, "files": entries})
+    else:
+        print_table(["MODE", "BYTES", "MODIFIED", "PATH"], [[*map(str, entry.values())] for entry in entries])
+
+
+def _find_volume(setup: CommandSetup, point: str, source: str) -> tuple[str, SourceCopies]:
+    from drkit.common.clock import SystemClock
+    from drkit.common.errors import UsageError
+    from drkit.points.selection import require_configured_vaults
+    from drkit.restore.plan.planner import RestorePlanner, select_sources
+    from drkit.restore.request import RestoreRequest
+
+    catalog = setup.read_catalog()
+    selected = select_sources(RestoreRequest(point=point), catalog, (source,)).chosen
+    names = [item.source.name for item in selected if item.source.kind == "volumes"]
+    if names != [source]:
+        raise UsageError(f"{source}: expected one volume, such as {next(iter(names), 'volumes/NAMESPACE/CLAIM')}")
+    require_configured_vaults(selected, setup.vaults)
+    planner = RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
+    return selected[0].point.id, planner.load_details(selected)

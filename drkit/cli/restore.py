@@ -124,10 +124,9 @@ def restore(
 ) -> None:
     """Restore a cluster or databases and verify the result."""
     from drkit.cli import restore_options
-    from drkit.cli.restore_command import RestoreCommand, run_reap
-    from drkit.cli.restore_table import check_table_options, run_table_restore
+    from drkit.cli.restore_command import RestoreCommand, check_table_options, run_reap, run_table_restore
     from drkit.common.config.loader import find_config, load_config
-    from drkit.points.volume_files import parse_paths
+    from drkit.points.archive_reader import parse_volume_paths
     from drkit.restore.databases.single_table import TableRequest
     from drkit.restore.request import RestoreRequest
 
@@ -138,7 +137,7 @@ def restore(
         point=point,
         at=restore_options.parse_restore_time(at),
         only=tuple(only or ()),
-        paths=parse_paths(path or ()),
+        paths=parse_volume_paths(path or ()),
         volumes=volumes,
         from_vault=from_vault,
         expect_points=tuple(expect_point or ()),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
+from tempfile import gettempdir
 from typing import TYPE_CHECKING
 
 import typer
@@ -11,44 +13,52 @@ import typer
 from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.clock import SystemClock
+from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
+from drkit.common.text_format import printable
 from drkit.points.archive_names import slug
 from drkit.points.missing_archives import missing_points, read_all_recorded_archives, require_point
-from drkit.points.removed_sources import expected_sources_if_any
-from drkit.points.selection import require_configured_vaults
+from drkit.points.selection import expected_sources_if_any, require_configured_vaults
 from drkit.points.wal_archive import WalArchive
+from drkit.postgres.connection import APPLICATION_NAME
+from drkit.postgres.database_access import NetworkDatabase
 from drkit.restore import teardown
 from drkit.restore.cluster_restore import ClusterRestore
 from drkit.restore.context import RestoreContext
 from drkit.restore.databases.database_actions import DatabaseRestore
+from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.point_in_time import RECOVERED, RECOVERED_FILES, PointInTimeRecovery
+from drkit.restore.databases.single_table import restore_table
+from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
 from drkit.restore.engine import attempt, journal, report_output, restore_report
-from drkit.restore.engine.attempt import execute_plan, running_restores
+from drkit.restore.engine.attempt import VaultFallback, execute_plan, running_restores
 from drkit.restore.engine.report_output import report_path, save_report
-from drkit.restore.engine.step_details import ResumeDetails
-from drkit.restore.engine.step_graph import parse_plan
+from drkit.restore.engine.step_graph import ResumeDetails, parse_plan
 from drkit.restore.extract_files import extract_sources
+from drkit.restore.nodes.provision import resources_for_plan
+from drkit.restore.nodes.server_access import TargetMachines, planned_nodes
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, FENCE, RESUME_WORKLOADS
-from drkit.restore.plan.database_plan import owner_code_warnings
+from drkit.restore.plan.database_plan import match_database, owner_code_warnings
 from drkit.restore.plan.planner import RestorePlanner, select_sources
 from drkit.restore.request import LATEST, RestoreRequest
-from drkit.restore.servers.infrastructure import resources_for_plan
-from drkit.restore.servers.server_access import TargetMachines, planned_nodes
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
-from drkit.restore.vault_fallback import VaultFallback
 from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
-    from pathlib import Path
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
     from drkit.common.progress import Reporter
+    from drkit.points.descriptor import SourceEntry
     from drkit.points.point import SourceCopies
     from drkit.points.selection import SelectedSource
+    from drkit.postgres.database_access import RestoreDestination
+    from drkit.restore.databases.single_table import TableRequest
     from drkit.restore.engine.executor import RestoreWork
     from drkit.restore.engine.journal import Journal, RestoreHistory
     from drkit.restore.engine.restore_report import RestoreReport
@@ -72,7 +82,7 @@ class RestoreCommand:
     def open_backups(self, request: RestoreRequest) -> Iterator[RestorePlanner]:
         """Yield a planner that knows the dumps, and the databases that were recovered from their WAL."""
         planner = self.create_planner(request)
-        with self._recovered(request, planner):
+        with self._with_wal_recovery(request, planner):
             planner.vaults = self._vaults
             yield planner
 
@@ -162,14 +172,14 @@ class RestoreCommand:
             with suppress(NoSuchPoint):
                 self._confirmed_plan(request, planner, None)
         physical = not (request.only or request.expires or self._target().databases_only)
-        with self._recovered(request, planner, resume=resume, physical=physical):
+        with self._with_wal_recovery(request, planner, resume=resume, physical=physical):
             self._run(*self._confirmed_plan(request, planner, interrupted), planner, run)
 
     def _point_in_time(self, request: RestoreRequest, progress: Reporter) -> PointInTimeRecovery:
         return PointInTimeRecovery(WalArchive(self._setup.config, self._setup.vaults, progress), request)
 
     @contextmanager
-    def _recovered(
+    def _with_wal_recovery(
         self, request: RestoreRequest, planner: RestorePlanner, *, resume: bool = False, physical: bool = False
     ) -> Iterator[None]:
         """Add the databases that were recovered from their WAL to the planner's catalog."""
@@ -382,3 +392,61 @@ def get_target(config: Config, to: str) -> Target:
             " for one database",
         )
     return target
+
+
+def check_table_options(request: RestoreRequest, table: TableRequest, *, has_other_action: bool) -> None:
+    """Raise ``UsageError`` unless the options describe the restore of one table."""
+    table.names()
+    if has_other_action or request.has_cluster_options:
+        raise UsageError("--table cannot be combined with --into, --plan, --resume, --destroy or cluster options")
+    if request.at and request.point != LATEST:
+        raise UsageError("--point and --at cannot be combined")
+    if len(request.only) != 1:
+        raise UsageError("--table needs exactly one database", "name it: --only database/NAME")
+
+
+def run_table_restore(
+    planner: RestorePlanner, request: RestoreRequest, table: TableRequest, *, to: str, as_json: bool
+) -> None:
+    """Restore the table into the database of target ``to`` or, without one, into the database that was backed up."""
+    selected = select_sources(request, planner.catalog, request.only, None)
+    databases = [choice for choice in selected.chosen if choice.source.kind == "database"]
+    if len(databases) != 1:
+        raise UsageError(
+            f"--only {request.only[0]} selects {len(databases)} databases", "name one: --only database/NAME"
+        )
+    config, copies, name = planner.config, planner.load_details(databases), databases[0].source.name
+    with reporter() as progress, progress.task(f"restoring {table.table}") as task:
+        for warning in (*selected.warnings, *planner.fallbacks):
+            progress.warn(warning)
+        destination = _find_table_destination(config, copies[name], to)
+
+        def restore() -> tuple[str, int]:
+            origin = DumpOrigin(planner.vaults[copies[name].vault], None, config.staging or Path(gettempdir()), task)
+            return restore_table(TargetDatabase(destination, copies[name]), origin, table)
+
+        created, rows = copies.with_fallback(restore, progress.warn)
+    point = databases[0].point.id
+    if as_json:
+        show_json(
+            {"point": point, "source": name, "database": destination.display_name, "table": created, "rows": rows}
+        )
+    else:
+        print(printable(f"restored {rows} rows from {point} as {created} in {destination.display_name}"))
+
+
+def _find_table_destination(config: Config, source: SourceEntry, to: str) -> RestoreDestination:
+    is_cnpg = source.name.count("/") > 2  # noqa: PLR2004 - database/NAMESPACE/CLUSTER/NAME
+    if not to and is_cnpg and (api := connect_cluster(config.cluster)):
+        _, namespace, cluster, database = source.name.split("/", 3)
+        return PrimaryDestination(api, PostgresCluster(namespace, cluster), database, APPLICATION_NAME)
+    entries = get_target(config, to).databases if to else config.databases
+    by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}
+    name = match_database(source.name, list(by_name)) if to else source.name.partition("/")[2]
+    section = f"clusters.{to}.databases" if to else "databases"
+    if name is None or name not in by_name:
+        raise PreflightFailed(
+            f"{section} has no database for {source.name}",
+            "add it, or omit --to to restore into the database that was backed up" if to else "name a target with --to",
+        )
+    return NetworkDatabase(read_dsn(by_name[name], section), None, tuple(config.postgresql.bin_dirs))

@@ -37,7 +37,7 @@ def reject_conflicts(
 ) -> None:
     """Raise ``UsageError`` if the options contradict each other."""
     restores = request != RestoreRequest() or into or plan or resume
-    changes_plan = request.shapes_plan or into
+    changes_plan = request.has_plan_options or into
     for_cluster = request.has_cluster_options or request.accept_data_loss
     valid_volumes = request.volumes in {"", FROM_BACKUP, KEEP_EXISTING}
     one_volume = re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only))

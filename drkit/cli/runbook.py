@@ -10,7 +10,7 @@ import typer
 from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, show_json
 
 if TYPE_CHECKING:
-    from drkit.cli.runbook_page import FilledPage
+    from drkit.audit.runbook_pages import FilledPage
     from drkit.common.config.model import Config
     from drkit.points.point import Point
 
@@ -36,8 +36,7 @@ def runbook(
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
     says which names are examples.
     """
-    from drkit.audit.runbook_pages import find_page, load_pages, runbook_directory
-    from drkit.cli.runbook_page import collect_user_names, fill_page
+    from drkit.audit.runbook_pages import collect_user_names, fill_page, find_page, load_pages, runbook_directory
 
     runbooks = load_pages(runbook_directory())
     if not situation:
@@ -63,7 +62,7 @@ def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point,
     from drkit.common.errors import DrkitError
     from drkit.points.catalog import read_catalog
     from drkit.points.signing import load_verifier
-    from drkit.vault.configured import open_vaults
+    from drkit.vault.borg import open_vaults
 
     config: Config | None = None
     points: tuple[Point, ...] = ()
@@ -90,7 +89,7 @@ def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point,
 
 
 def _write_html(page: FilledPage, file: Path) -> None:
-    from drkit.cli.runbook_page import render_printable_page
+    from drkit.audit.runbook_pages import render_printable_page
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
     from drkit.common.redaction import mask

@@ -24,12 +24,15 @@ from drkit.cli.common import (
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from drkit.common.config.model import Config
-    from drkit.monitor.notify.job_events import JobListener
+    from drkit.monitor.job_events import JobListener
     from drkit.schedule.daemon import Daemon
     from drkit.schedule.job_records import FinishedRun
     from drkit.schedule.job_runner import JobRunner, SchedulerContext
     from drkit.schedule.jobs import ScheduledJob
+    from drkit.schedule.kustomize import KustomizeTree
 
 
 _UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
@@ -105,8 +108,8 @@ def _create_job_context(config: Config, file: Path) -> SchedulerContext:
     from drkit.common import process
     from drkit.common.clock import SystemClock
     from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, JsonReporter, make_log
-    from drkit.monitor.notify.notifier import Notifier
-    from drkit.schedule import push_metrics
+    from drkit.monitor.notifier import Notifier
+    from drkit.schedule import job_process
     from drkit.schedule.job_records import JobStore
     from drkit.schedule.job_runner import SchedulerContext, VaultQueue
 
@@ -115,8 +118,8 @@ def _create_job_context(config: Config, file: Path) -> SchedulerContext:
         os.environ[LOG_FORMAT_VARIABLE] = "json"  # the diagnostic log shares stderr with this one
     notifier = Notifier(config, SystemClock(), JsonReporter(log))
     listeners: list[JobListener] = [notifier]
-    if metrics_args := push_metrics.metrics_arguments(config, file):
-        listeners.append(push_metrics.MetricsPublisher((*process.DRKIT_ARGV, *metrics_args), stopping, log))
+    if metrics_args := job_process.metrics_arguments(config, file):
+        listeners.append(job_process.MetricsPublisher((*process.DRKIT_ARGV, *metrics_args), stopping, log))
     store = JobStore(cluster, log)
     return SchedulerContext(
         cluster, store, VaultQueue(), SystemClock(), log, stopping, listeners, start_listeners=(notifier.started,)
@@ -128,7 +131,7 @@ def _run_job(runner: JobRunner, retry_seconds: float) -> tuple[FinishedRun, int]
     from concurrent.futures import ThreadPoolExecutor
 
     from drkit.common import process
-    from drkit.monitor.notify.job_events import JobOutcome
+    from drkit.monitor.job_events import JobOutcome
 
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(runner.run_now, retry_seconds)
@@ -161,8 +164,7 @@ def run(
     """
     from drkit.common import process
     from drkit.common.progress import LOG_FORMAT_VARIABLE, LogLevel
-    from drkit.schedule.daemon import Daemon
-    from drkit.schedule.wal_service import keep_archiving
+    from drkit.schedule.daemon import Daemon, supervise_wal_archiver
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
@@ -172,7 +174,7 @@ def run(
             log, daemon = current.context.log, Daemon(current.jobs, current.context)
             for name in current.unscheduled_vaults:
                 log.emit(LogLevel.WARNING, _UNSCHEDULED_WARNING.format(name))
-            archiving = keep_archiving(current.wal_config, log) if current.wal_config else nullcontext()
+            archiving = supervise_wal_archiver(current.wal_config, log) if current.wal_config else nullcontext()
             with daemon.running(), archiving:
                 log.emit(
                     LogLevel.INFO, f"scheduled {len(current.jobs)} jobs: {', '.join(job.name for job in current.jobs)}"
@@ -196,7 +198,7 @@ def archive(
 
     For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
     """
-    from drkit.backup.continuous.base_backup import archive_forever
+    from drkit.backup.wal_archiver import archive_forever
     from drkit.common.errors import ConfigurationError, SourceFailed
     from drkit.points.wal_archive import WalArchive
 
@@ -272,8 +274,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.common import state
     from drkit.common.clock import SystemClock
     from drkit.common.progress import TextLog
-    from drkit.schedule.job_records import JobStore, lock_name
-    from drkit.schedule.job_status import HEADINGS, ScheduleView
+    from drkit.schedule.job_records import HEADINGS, JobStore, ScheduleView, lock_name
 
     config, scheduled = _load_jobs(config_file)
     cluster = config.cluster.name
@@ -298,17 +299,17 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     from drkit.common import process, state
     from drkit.common.config.loader import find_config
-    from drkit.schedule import systemd_unit
+    from drkit.schedule import daemon
 
     config, _ = _load_jobs(config_file)
     for name in config.unscheduled_vaults:
         typer.echo(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule", err=True)
     command = (*process.DRKIT_ARGV, "schedule", "run", "--config", str(find_config(config_file).resolve()))
-    installation = systemd_unit.Installation(
-        getpass.getuser(), command, state.state_dir(), state.cache_dir(), systemd_unit.writable_paths(config)
+    installation = daemon.Installation(
+        getpass.getuser(), command, state.state_dir(), state.cache_dir(), daemon.writable_paths(config)
     )
     on_servers = config.cluster.kubeconfig is not None or bool(config.cluster.servers)
-    text = systemd_unit.render_unit(config.cluster.name, installation, on_servers=on_servers)
+    text = daemon.render_unit(config.cluster.name, installation, on_servers=on_servers)
     if as_json:
         show_json({"unit": text})
     else:
@@ -333,3 +334,102 @@ def _read_config(config_file: Path | None) -> tuple[Config, Path]:
 
     file = find_config(config_file).resolve()
     return load_config(file), file
+
+
+def add_cronjobs_to(app: typer.Typer) -> None:
+    """Register ``drkit cronjobs``."""
+    commands = typer.Typer(
+        help="Generate Kubernetes CronJobs for the scheduled jobs.",
+        no_args_is_help=True,
+        rich_markup_mode=None,
+        epilog=exit_codes_help(),
+    )
+    commands.command("render", epilog=exit_codes_help())(render_cronjobs)
+    app.add_typer(commands, name="cronjobs")
+
+
+@handle_errors
+def render_cronjobs(
+    to: Annotated[
+        Path | None,
+        typer.Option("--to", metavar="DIR", help="Write the files to this directory instead of stdout."),
+    ] = None,
+    overlay: Annotated[
+        str, typer.Option("--overlay", metavar="NAME", help="Name of the overlay. Default: the cluster's name.")
+    ] = "",
+    points: Annotated[
+        Path | None,
+        typer.Option(
+            "--points",
+            metavar="FILE",
+            help="Output of drkit points list --json, to balance databases across pods by size.",
+        ),
+    ] = None,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Render the CronJobs as a kustomize base and overlay.
+
+    The files contain no secrets.
+    """
+    from drkit.common.clock import SystemClock
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
+    from drkit.common.config.shares import share_repositories
+    from drkit.common.errors import ConfigurationError
+    from drkit.schedule.cronjob_plan import daylight_saving_warnings
+    from drkit.schedule.kustomize import (
+        obsolete_directories,
+        overlay_name,
+        read_previous_shares,
+        read_source_sizes,
+        render_tree,
+        write_tree,
+    )
+
+    config = load_config(find_config(config_file))
+    if unknown := sorted(share_repositories(config).keys() - config.vaults.keys()):
+        raise ConfigurationError(
+            f"cronjobs: pods would back up into {', '.join(unknown)}, which verify, prune and restore would ignore",
+            "add a cronjobs section to every copy of this configuration: cronjobs: {image: …}",
+        )
+    name = overlay_name(overlay or config.cluster.name)
+    tree = render_tree(config, name, read_source_sizes(points), read_previous_shares(to, name))
+    messages = list(daylight_saving_warnings(tree.jobs, SystemClock().now()))
+    if shared := find_shared_credentials(config):
+        messages.append(f"{', '.join(shared)}, so a job's Secret opens more than it needs: {SHARED_CREDENTIALS_HINT}")
+    if to is not None:
+        write_tree(tree, to)
+        messages += [
+            f"obsolete job, still active if it was applied: run kubectl delete -k {path}, then remove {path}"
+            for path in obsolete_directories(tree, to, name)
+        ]
+    _print_tree(tree, to, messages, as_json=as_json)
+
+
+def _print_tree(tree: KustomizeTree, to: Path | None, warnings: Sequence[str], *, as_json: bool) -> None:
+    if as_json:
+        secrets = [
+            {"namespace": secret.namespace, "name": secret.name, "keys": dict(secret.keys)} for secret in tree.secrets
+        ]
+        files = dict(sorted(tree.files.items())) if to is None else sorted(tree.files)
+        directory = None if to is None else str(to)
+        show_json(
+            {
+                "to": directory,
+                "files": files,
+                "secrets": secrets,
+                "unsupported": dict(tree.unsupported),
+                "warnings": list(warnings),
+            }
+        )
+        return
+    for path, text in sorted(tree.files.items()):
+        print(f"# --- {path}\n{text}" if to is None else str(to / path))
+    if to is not None:
+        for secret in tree.secrets:
+            print(f"required: Secret {secret.namespace}/{secret.name}: {', '.join(sorted(secret.keys))}")
+    for job, advice in tree.unsupported.items():
+        print(f"# NOT RENDERED: {job}: {advice}")
+    for warning in warnings:
+        print(f"# WARNING: {warning}")

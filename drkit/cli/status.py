@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,12 +15,18 @@ from drkit.cli.common import (
     is_verbose,
     print_lines,
     read_cluster_status,
+    reporter,
     set_up,
     show_json,
 )
-from drkit.cli.metrics import metrics
-from drkit.cli.notify import notify
 from drkit.common.redaction import mask
+
+if TYPE_CHECKING:
+    from drkit.cli.common import CommandSetup
+
+
+_LOCK_SECONDS = 30.0
+"""Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -44,7 +50,7 @@ def status(
     vault, drill, restore and job.
     """
     from drkit.common import state
-    from drkit.monitor.status import status_report
+    from drkit.monitor import status_report
 
     result, vault_error = read_cluster_status(set_up(config_file))
     if html is not None:
@@ -55,3 +61,94 @@ def status(
         show_json(result.as_json())
         return
     print_lines(status_report.render_status_text(result, brief=not is_verbose()))
+
+
+@handle_errors
+def metrics(
+    textfile: Annotated[
+        Path | None,
+        typer.Option("--textfile", metavar="FILE", help="Write NAME.prom for node_exporter's textfile collector."),
+    ] = None,
+    push: Annotated[str, typer.Option("--push", metavar="URL", help="Push to a Pushgateway.")] = "",
+    serve: Annotated[
+        int | None,
+        typer.Option("--serve", metavar="PORT", min=0, max=65535, help="Serve the metrics over HTTP until stopped."),
+    ] = None,
+    address: Annotated[
+        str, typer.Option("--address", help="Listen address for --serve. There is no authentication or TLS.")
+    ] = "127.0.0.1",
+    every: Annotated[
+        float, typer.Option("--every", metavar="SECONDS", min=1, help="Refresh interval for --serve in seconds.")
+    ] = 300,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Export the cluster's status as Prometheus metrics.
+
+    Prints the metrics by default. If drkit.yaml has a `metrics` section, `drkit schedule` publishes them after each
+    job. An unreachable vault is reported as a metric, not as an error. See monitoring/ for alert rules and a dashboard.
+    """
+    from drkit.common.errors import UsageError
+    from drkit.monitor import prometheus
+
+    if serve is not None and (textfile is not None or push or as_json):
+        raise UsageError("--serve cannot be combined with --textfile, --push or --json")
+    setup = set_up(config_file, lock_wait=_LOCK_SECONDS)
+    if serve is not None:
+        _serve_metrics(setup, address, serve, every)
+        return
+    assessment, _ = read_cluster_status(setup)
+    if textfile is None and not push and not as_json:
+        print(mask(prometheus.render_metrics(assessment)), end="")
+    try:
+        if textfile is not None:
+            prometheus.write_textfile(assessment, textfile)
+    finally:  # push even if the file cannot be written
+        if push:
+            prometheus.push_metrics(assessment, push, setup.config.metrics.part)
+    if as_json:
+        show_json({"metrics": prometheus.metrics_as_json(assessment)})
+
+
+def _serve_metrics(setup: CommandSetup, address: str, port: int, interval: float) -> None:
+    """Serve the last known status, and refresh it every ``interval`` seconds."""
+    from drkit.common import process
+    from drkit.common.errors import DrkitError
+    from drkit.monitor import prometheus
+
+    assessment, _ = read_cluster_status(setup)
+    with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
+        progress.note(f"serving metrics on {address} port {bound_port}")
+        while True:
+            process.pause(interval)
+            try:
+                assessment, _ = read_cluster_status(setup)
+            except DrkitError as error:
+                progress.warn(error.message)
+
+
+@handle_errors
+def notify(
+    test: Annotated[bool, typer.Option("--test", help="Send a test message.")] = False,
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Send notifications about new and resolved problems.
+
+    Run this from cron if you do not use drkit's scheduler. A problem is reported when it appears, daily while it lasts,
+    and when it is resolved. An unreachable vault counts as a problem, not as an error. Recipients are configured under
+    `notify` in drkit.yaml.
+    """
+    from drkit.common.clock import SystemClock
+    from drkit.monitor.notifier import Notifier
+
+    setup = set_up(config_file)
+    with reporter() as progress:
+        notifier = Notifier(setup.config, SystemClock(), progress)
+        message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(setup)[0])
+    if as_json:
+        show_json(
+            {"sent": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
+        )
+        return
+    print("nothing new to report" if message is None else mask(f"{message.title}\n{message.body}"))

@@ -25,7 +25,7 @@ from drkit.common.errors import DrkitError
 from drkit.common.text_format import format_age, printable
 
 if TYPE_CHECKING:
-    from drkit.backup.verify.results import ReadCoverage, VerifyResults
+    from drkit.backup.verify_results import ReadCoverage, VerifyResults
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
     from drkit.points.catalog import Catalog
@@ -71,8 +71,8 @@ def verify(
     Without POINT, reads the newest archives and some older ones, so that each is read once per vaults.NAME.read_every
     (30 days). With POINT, reads all archives of that point.
     """
-    from drkit.backup.verify import results
-    from drkit.backup.verify.verify_run import VerifyRun
+    from drkit.backup import verify_results
+    from drkit.backup.verify_run import VerifyRun
     from drkit.common.clock import SystemClock, format_timestamp
     from drkit.common.errors import NoSuchPoint, UsageError
 
@@ -101,7 +101,9 @@ def verify(
         covered = {} if point else verification.read_due(catalog)
     now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
-    results.update_known_problems(setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope)
+    verify_results.update_known_problems(
+        setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
+    )
     _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
     if verification.findings.problems:
         raise typer.Exit(13)
@@ -110,8 +112,7 @@ def verify(
 
 
 def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:
-    from drkit.points.removed_sources import expected_sources_if_any
-    from drkit.points.selection import select_newest, select_point
+    from drkit.points.selection import expected_sources_if_any, select_newest, select_point
 
     if point:
         return select_point(catalog.find(point), accept_incomplete=True)

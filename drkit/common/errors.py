@@ -60,7 +60,7 @@ class SourceFailed(DrkitError):
     exit_code = 3
 
 
-class StartAgain(SourceFailed):
+class SourceInterrupted(SourceFailed):
     """A transient failure interrupted a source. Reading it again from the start may succeed."""
 
     transient = True
@@ -150,7 +150,7 @@ class HostKeyError(VaultUnreachable):
     transient = False
 
 
-class ConnectionCut(VaultUnreachable):
+class VaultConnectionLost(VaultUnreachable):
     """An established connection to the vault was lost."""
 
 
@@ -166,7 +166,7 @@ class VaultLocked(DrkitError):
     exit_code = 11
 
 
-class SchedulerRuns(DrkitError):
+class SchedulerLocked(DrkitError):
     """Another scheduler is running for this cluster."""
 
     exit_code = 11
@@ -240,7 +240,7 @@ class ProberFailed(DrkitError):
     exit_code = 22
 
 
-class NotDelivered(DrkitError):
+class DeliveryFailed(DrkitError):
     """Metrics or a notification could not be delivered."""
 
 

@@ -21,10 +21,13 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import IO, TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import mask, mask_credentials
+from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -291,3 +294,58 @@ class TailReader:
         """Return the buffered lines, after waiting up to ``wait`` seconds for the end of the stream."""
         self._thread.join(wait)
         return "\n".join(self._lines)
+
+
+class PipedProcess:
+    """A program that reads an archive from stdin. ``name`` replaces ``argv[0]`` in error messages."""
+
+    def __init__(
+        self,
+        argv: Sequence[str],
+        env: Mapping[str, str],
+        descriptors: Sequence[int] = (),
+        *,
+        output: bool = False,
+        name: str = "",
+    ) -> None:
+        self._program = name or Path(argv[0]).name
+        self.child = spawn(
+            argv,
+            env=env,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE if output else subprocess.DEVNULL,
+            pass_fds=descriptors,
+        )
+        assert self.child.stdin is not None  # noqa: S101 - opened above
+        assert self.child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+        self._stdin: IO[bytes] = self.child.stdin
+        widen_pipe(self._stdin.fileno())
+        self._stderr_tail = TailReader(self.child.stderr)
+
+    def write(self, block: bytes) -> None:
+        """Write a block to stdin.
+
+        Raises:
+            RestoreFailed: the program has exited.
+        """
+        try:
+            write_all(self._stdin.fileno(), memoryview(block))
+        except BrokenPipeError as error:
+            raise self._exit_error() from error
+
+    def finish(self) -> None:
+        """Close stdin and wait for the program to exit.
+
+        Raises:
+            RestoreFailed: the program failed.
+        """
+        self._stdin.close()
+        if self.child.wait() != 0:
+            raise self._exit_error()
+
+    def _exit_error(self) -> RestoreFailed:
+        status = self.child.wait()
+        return RestoreFailed(f"{self._program} exited with status {status}\n{tail(self._stderr_tail.text())}")
+
+    def stop(self) -> None:
+        stop(self.child)

@@ -16,19 +16,21 @@ import os
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from collections import deque
+from contextlib import contextmanager, suppress
 from enum import StrEnum
 from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
-from drkit.common import diagnostics
+from drkit.common import state
 from drkit.common.clock import SystemClock, format_timestamp_ms
-from drkit.common.redaction import mask, mask_document
+from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
     from datetime import datetime
+    from pathlib import Path
 
     from rich.progress import Progress, TaskID
 
@@ -40,6 +42,12 @@ LOG_FORMAT_VARIABLE = "DRKIT_LOG"
 _LINE_EVERY_SECONDS = 10.0
 
 _logger = logging.getLogger(__name__)
+
+
+SAVED_LOGS = 10
+_MAX_MESSAGE_LENGTH = 4000
+
+_recent_messages: deque[tuple[float, str]] = deque(maxlen=1000)
 
 
 class LogLevel(StrEnum):
@@ -122,7 +130,7 @@ class TextLog:
 
 
 def _write(stream: IO[str] | None, lock: threading.Lock, text: str) -> None:
-    diagnostics.remember(text)
+    buffer_message(text)
     with lock:
         print(text, file=stream or sys.stderr, flush=True)
 
@@ -309,7 +317,7 @@ class TerminalReporter:
         task = _Bar(self._progress, bar)
         _logger.info("%s: started", name)
         try:
-            with diagnostics.timed(_logger, name):
+            with log_duration(_logger, name):
                 yield task
         except BaseException:
             self._progress.update(bar, description=f"[red]{escape(mask(name))} failed[/red]")
@@ -330,7 +338,7 @@ class TerminalReporter:
         from rich.console import Console  # noqa: PLC0415 - see __enter__
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
-        diagnostics.remember(text)
+        buffer_message(text)
         console.print(printable_lines(mask(text)), soft_wrap=True, style=style or None, markup=False, highlight=False)
 
 
@@ -342,3 +350,65 @@ class _Bar:
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
         self._progress.update(self._bar, completed=done, total=total)
+
+
+class _CallbackHandler(logging.Handler):
+    def __init__(self, show: Callable[[str], None]) -> None:
+        super().__init__()
+        self._show = show
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError):  # a closed stderr must not stop a restore
+            self._show(record.getMessage())
+
+
+@contextmanager
+def capture_log(show: Callable[[str], None] | None) -> Iterator[None]:
+    """Collect drkit's log messages. ``show`` receives each one with secrets masked, and calls ``buffer_message``."""
+    logger = logging.getLogger("drkit")
+    before = logger.handlers, logger.level
+    logger.handlers = [_CallbackHandler(buffer_message if show is None else lambda message: show(_safe_text(message)))]
+    logger.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        logger.handlers = before[0]
+        logger.setLevel(before[1])
+        _recent_messages.clear()
+
+
+@contextmanager
+def log_duration(logger: logging.Logger, action: str) -> Iterator[None]:
+    """Log the outcome and duration of a block."""
+    started, outcome = time.monotonic(), "failed after"
+    try:
+        yield
+        outcome = "done in"
+    finally:
+        logger.info("%s: %s %.2f s", action, outcome, time.monotonic() - started)
+
+
+def buffer_message(message: str) -> None:
+    """Keep a message for ``save_log``."""
+    _recent_messages.append((time.time(), message))
+
+
+def _safe_text(message: str) -> str:
+    # Mask first: a truncated secret would no longer match.
+    return printable_lines(mask_credentials(message)[:_MAX_MESSAGE_LENGTH])
+
+
+def saved_logs() -> list[Path]:
+    """Return the logs of the last failed commands, oldest first."""
+    return sorted((state.state_dir() / "logs").glob("*.log"))
+
+
+def save_log(heading: str) -> None:
+    """Save the recent messages and remove old logs. A full or read-only disk is ignored."""
+    lines = [f"{time.strftime('%H:%M:%S', time.gmtime(at))} {message}" for at, message in _recent_messages.copy()]
+    name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.log"
+    with suppress(OSError):
+        text = "".join(f"{_safe_text(line)}\n" for line in (heading, *lines))
+        state.write_durably(state.state_dir() / "logs" / name, text)
+        for old in saved_logs()[:-SAVED_LOGS]:
+            old.unlink()

@@ -112,7 +112,8 @@ def exclusive_lock(
         file.seek(0)
         file.truncate()
         json.dump(
-            {"pid": os.getpid(), "activity": activity, "since": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}, file
+            {"pid": os.getpid(), "activity": activity, "since": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())},
+            file,
         )
         file.flush()
         yield

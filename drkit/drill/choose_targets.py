@@ -11,10 +11,13 @@ from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlsplit
 
 from drkit.common.errors import PreflightFailed
-from drkit.drill.probes.write_ledger import DATABASE
+from drkit.drill.probes.probe_database import DATABASE
 from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
-from drkit.drill.scenario.fault_kinds import EACH_SERVER, FAULT_KINDS, PEERS, SERVERS
-from drkit.drill.scenario.model import (
+from drkit.drill.scenario_model import (
+    EACH_SERVER,
+    FAULT_KINDS,
+    PEERS,
+    SERVERS,
     DnsProbeSpec,
     HttpProbeSpec,
     KubeApiProbeSpec,
@@ -30,7 +33,7 @@ from drkit.drill.snapshot import find_postgres, find_primary, join_host_port, pr
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from drkit.drill.scenario.model import FaultSpec, ProbeSpec, Scenario
+    from drkit.drill.scenario_model import FaultSpec, ProbeSpec, Scenario
     from drkit.drill.snapshot import ClusterSnapshot, NodeInfo, PodInfo, ServiceInfo
 
 
@@ -124,7 +127,7 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
             "this scenario is for larger clusters; `drkit drill list` shows the others",
         )
     named = [node for node in matching if selector.name in {None, node.name}]
-    reasons = {node.name: _why_ineligible(fault, node, snapshot) for node in named}
+    reasons = {node.name: _ineligibility_reason(fault, node, snapshot) for node in named}
     eligible = [node for node in named if not reasons[node.name]]
     if not eligible:
         name_filter = f" called {selector.name}" if selector.name else ""
@@ -176,7 +179,7 @@ def _sorted_nodes(snapshot: ClusterSnapshot) -> list[NodeInfo]:
     return sorted(snapshot.nodes, key=lambda node: node.name)
 
 
-def _why_ineligible(fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot) -> str:
+def _ineligibility_reason(fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot) -> str:
     if not node.ready:
         return "is not ready"
     match fault.fault:
@@ -193,7 +196,7 @@ def _why_ineligible(fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot)
 
 
 def _discover_options(label: str, fault: FaultSpec, node: NodeInfo, snapshot: ClusterSnapshot) -> dict[str, object]:
-    """Return the fault options that come from the cluster; see ``drkit.drill.scenario.fault_kinds``."""
+    """Return the fault options that come from the cluster; see ``drkit.drill.scenario_model``."""
     options: dict[str, object] = {}
     for key in FAULT_KINDS[fault.fault].discovered:
         if key == PEERS:
@@ -303,11 +306,11 @@ def with_unique_names(resolved: Iterable[Probe]) -> tuple[Probe, ...]:
 
 
 def _build_probe(
-    spec: ProbeSpec, label: str, where: str, options: Mapping[str, str], *, several: bool = False
+    spec: ProbeSpec, label: str, endpoint: str, options: Mapping[str, str], *, several: bool = False
 ) -> Probe:
     prefix = "page" if spec.kind == "http" else spec.kind
     name = f"{spec.name or prefix}/{label}" if several or not spec.name else spec.name
-    return Probe(name, spec.kind, where, spec.every, spec.timeout, spec.window, spec.session, options=dict(options))
+    return Probe(name, spec.kind, endpoint, spec.every, spec.timeout, spec.window, spec.session, options=dict(options))
 
 
 def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:

@@ -13,10 +13,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.cnpg import ROOT
+from drkit.cluster.declared_patches import check_patches
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.nodes.inventory import NODES
-from drkit.cluster.patches import apply
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from drkit.cluster.declared_patches import PatchResult
     from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.cluster.patches.apply import PatchResult
     from drkit.common.clock import Clock
     from drkit.common.config.patch_section import ChartPatch, ObjectPatch
     from drkit.drill.record import Recorder
@@ -44,7 +44,7 @@ NODE, POD, CLUSTER = "Node", "Pod", "Cluster"
 DEPLOYMENT, STATEFUL_SET, DAEMON_SET = "Deployment", "StatefulSet", "DaemonSet"
 HEALTH_KINDS = (NODE, DEPLOYMENT, STATEFUL_SET, DAEMON_SET, CLUSTER, POD)
 """The kinds that are checked. ``Cluster`` is the CloudNativePG resource."""
-HEALTHY = "Cluster in healthy state"
+HEALTHY_PHASE = "Cluster in healthy state"
 """CloudNativePG's healthy phase (api/v1/cluster_types.go)."""
 _VOTER = "EtcdIsVoter"
 """The node condition that k3s sets for etcd members (pkg/etcd/etcd.go)."""
@@ -179,7 +179,7 @@ def _postgres_problem(cluster: Object) -> str:
     desired = fields.integer(cluster, "spec", "instances") or 1
     phase = fields.text(cluster, "status", "phase") or "unknown"
     primary, target = fields.text(cluster, "status", "currentPrimary"), fields.text(cluster, "status", "targetPrimary")
-    if phase != HEALTHY or ready != desired:
+    if phase != HEALTHY_PHASE or ready != desired:
         return f"is not healthy: {phase}, {ready} of {desired} ready"
     return "" if primary == target else f"is switching its primary from {primary} to {target}"
 
@@ -273,7 +273,7 @@ class PatchSurvivalCheck:
         Raises:
             DrkitError: the patches could not be checked.
         """
-        statuses = apply.check_patches(self._api, self._patches) if self._required else ()
+        statuses = check_patches(self._api, self._patches) if self._required else ()
         return {status.number: status.subject for status in statuses if status.in_effect}
 
     def final_events(self, recorder: Recorder, before: Mapping[int, str]) -> Iterator[ClusterEvent]:
@@ -292,7 +292,7 @@ class PatchSurvivalCheck:
         """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
         deadline = time.monotonic() + _OBSERVE_SECONDS
         while True:
-            statuses = apply.check_patches(self._api, self._patches) if before else ()
+            statuses = check_patches(self._api, self._patches) if before else ()
             lost = [status for status in statuses if status.number in before and not status.in_effect]
             if lost or not before or time.monotonic() > deadline:
                 return lost

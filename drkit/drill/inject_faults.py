@@ -7,8 +7,14 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from drkit.common.errors import DrkitError, FaultFailed, ProberFailed
+from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
 from drkit.drill.cluster_health import NODE, subject_name
+from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
+from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
+from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
+from drkit.drill.faults.provider_faults import Detach, PowerOff, Reset
+from drkit.drill.faults.resource_faults import FillDisk, PressMemory
+from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.record import (
     ACKNOWLEDGED,
     ARMED,
@@ -22,9 +28,9 @@ from drkit.drill.record import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
-    from drkit.drill.faults.fault import Fault
+    from drkit.drill.faults.fault import Fault, FaultContext
     from drkit.drill.record import Recorder
     from drkit.drill.resolved_scenario import Injection
 
@@ -39,6 +45,25 @@ _RECOVERY_SECONDS = 60.0
 """How long a fault waits for recovery from earlier faults. Its timer allows this much for each of them."""
 TIMER_MARGIN_SECONDS = 30.0
 """The delay between drkit's own revert and the timer, which is only a fallback."""
+
+
+FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
+    "power-off": PowerOff,
+    "reset": Reset,
+    "detach": Detach,
+    "isolate": Isolate,
+    "isolate-from-api": IsolateFromApi,
+    "block-client": BlockClient,
+    "slow-network": SlowNetwork,
+    "fill-disk": FillDisk,
+    "press-memory": PressMemory,
+    "kill-process": KillProcess,
+    "restart-service": RestartService,
+    "upgrade-k3s": UpgradeK3s,
+    "delete-pod": DeletePod,
+    "cordon": Cordon,
+    "drain": Drain,
+}
 
 
 class FaultInjector:
@@ -232,3 +257,19 @@ class FaultInjector:
             self._recorder.write(FaultPhase(self._recorder.at(), number, phase, message), durably=True)
         except OSError as error:
             raise ProberFailed(f"the drill's record cannot be written: {error.strerror}") from error
+
+
+def create_fault(injection: Injection, context: FaultContext, number: int = 0) -> Fault:
+    """Return the fault for an injection, without injecting it.
+
+    Args:
+        number: the index of the injection within its drill.
+
+    Raises:
+        UsageError: the fault kind is unknown.
+        PreflightFailed: the context is missing something that the fault needs.
+    """
+    factory = FACTORIES.get(injection.fault)
+    if factory is None:
+        raise UsageError(f"there is no fault {injection.fault!r}", f"there are: {', '.join(sorted(FACTORIES))}")
+    return factory(injection, context, number)

@@ -99,7 +99,7 @@ def run_phases(
     """
     with Recorder(path, time.monotonic()) as recorder:
         recorder.write(begin(0.0), durably=True)
-        runner = _Run(recorder, drill, components, reporter)
+        runner = _PhaseRunner(recorder, drill, components, reporter)
         try:
             runner.execute()
         except KeyboardInterrupt:
@@ -113,7 +113,7 @@ def run_phases(
         recorder.write(EndEntry(recorder.at(), DONE), durably=True)
 
 
-class _Run:
+class _PhaseRunner:
     def __init__(self, recorder: Recorder, drill: Drill, components: DrillComponents, reporter: Reporter) -> None:
         self._recorder, self._drill, self._components, self._reporter = recorder, drill, components, reporter
         series = [(probe.name, session) for probe in drill.probes for session in {False, probe.session}]

@@ -71,7 +71,7 @@ class Injection:
         target: a node's name, or ``namespace/pod``.
         after: seconds since the previous injection, or since the steady state for the first.
         lasts: seconds until the revert.
-        options: depend on the kind; see ``drkit.drill.scenario.fault_kinds``.
+        options: depend on the kind; see ``drkit.drill.scenario_model``.
     """
 
     fault: str

@@ -14,42 +14,34 @@ from drkit.cluster.cnpg import PostgresCluster
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError, PreflightFailed
-from drkit.drill import cluster_health, history, probe_database
+from drkit.drill import cluster_health, history
 from drkit.drill.choose_targets import resolve_scenario
 from drkit.drill.cluster_health import NODE, POD, PatchSurvivalCheck
-from drkit.drill.faults.factory import create_fault
 from drkit.drill.faults.fault import FaultContext
-from drkit.drill.judge import record_file
-from drkit.drill.measurement import Measurement, ProbeContext
+from drkit.drill.inject_faults import create_fault
+from drkit.drill.judge import judge
+from drkit.drill.measurement import Measurement, ProbeContext, unreachable_services
 from drkit.drill.phases import DrillComponents, run_concurrently, run_phases
-from drkit.drill.probes.write_ledger import LedgerInstance, read_all_instances
-from drkit.drill.record import BeginEntry
-from drkit.drill.report import report_files
-from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, DrillPrediction
-from drkit.drill.safety.collect_preconditions import (
+from drkit.drill.preconditions import (
     affected_hosts,
     collect_preconditions,
     find_local_node,
     find_mismatched_servers,
     replication_problems,
 )
-from drkit.drill.safety.reachability import unreachable_services
-from drkit.drill.safety.refusals import (
-    ALL,
-    FORCEABLE,
-    NO_WATCHDOG,
-    blocking_refusals,
-    find_refusals,
-    overridden_refusals,
-)
+from drkit.drill.probes import probe_database
+from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
+from drkit.drill.record import BeginEntry
+from drkit.drill.refusals import ALL, FORCEABLE, NO_WATCHDOG, blocking_refusals, find_refusals, overridden_refusals
+from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, DrillPrediction
 from drkit.drill.snapshot import take_snapshot
 from drkit.drill.target_cluster import find_stand_ins
 from drkit.points import catalog
-from drkit.points.removed_sources import backed_up_names
+from drkit.points.selection import backed_up_names
 from drkit.points.signing import load_verifier
 from drkit.postgres.pod_access import PodDatabase
 from drkit.restore.engine.attempt import running_restores
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -63,11 +55,11 @@ if TYPE_CHECKING:
     from drkit.common.progress import Reporter
     from drkit.drill.cluster_health import Objects
     from drkit.drill.faults.fault import Fault, FaultAssessment
+    from drkit.drill.history import DrillFiles
     from drkit.drill.record import RecordEntry, Recorder
-    from drkit.drill.report.report_files import DrillFiles
+    from drkit.drill.refusals import Preconditions, Refusal
     from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.safety.refusals import Preconditions, Refusal
-    from drkit.drill.scenario.model import Scenario
+    from drkit.drill.scenario_model import Scenario
     from drkit.drill.snapshot import ClusterSnapshot
     from drkit.drill.target_cluster import DrillCluster
     from drkit.drill.verdict import Verdict
@@ -256,8 +248,8 @@ class ScenarioRunner:
                 run_phases(path, begin, plan.drill, self._components(plan, passwords, lease), self._reporter)
             finally:
                 # A drill that ended early gets its reports too.
-                verdict = record_file.judge_file(path)
-                files = report_files.write_reports(path, verdict)
+                verdict = judge.judge_file(path)
+                files = history.write_reports(path, verdict)
         return verdict, files
 
     def _enforce_refusals(self, plan: DrillPlan) -> None:

@@ -13,12 +13,13 @@ from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ClusterBusy, DrkitError, FaultFailed, Interrupted, KubeUnreachable, PreflightFailed
 from drkit.common.text_format import format_duration, format_table
-from drkit.drill import history, probe_database
+from drkit.drill import history
 from drkit.drill.faults.cleanup import CleanupResult, revert_leftovers
-from drkit.drill.report import report_files, wording
+from drkit.drill.probes import probe_database
+from drkit.drill.refusals import check_forceable
+from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
 from drkit.drill.run_scenario import ScenarioRunner
-from drkit.drill.safety.refusals import check_forceable
 from drkit.drill.target_cluster import open_target_cluster
 from drkit.points.archive_names import slug
 
@@ -28,10 +29,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.progress import Reporter
-    from drkit.drill.report.report_files import DrillFiles
+    from drkit.drill.history import DrillFiles
     from drkit.drill.run_scenario import DrillPlan, Predictor
-    from drkit.drill.scenario.model import Scenario
-    from drkit.drill.scenario.scenario_files import ScenarioFile
+    from drkit.drill.scenario_files import ScenarioFile
+    from drkit.drill.scenario_model import Scenario
     from drkit.drill.verdict import Verdict
 
 
@@ -220,12 +221,12 @@ class SuiteRunner:
                     self._reporter.warn(f"{entry.name}: {skipped[-1].reason}")
                 else:
                     if len(scenarios) > 1:  # a suite takes hours, and its reports come at the end
-                        self._reporter.note(f"{entry.name}: {wording.verdict_headline(verdicts[-1][0])}")
+                        self._reporter.note(f"{entry.name}: {verdict_text.verdict_headline(verdicts[-1][0])}")
         total = SuiteResult(name, tuple(verdict for verdict, _ in verdicts), tuple(skipped))
         if len(scenarios) == 1:
             return SuiteRun(total, tuple(verdicts))
         run_id = history.run_name(name, SystemClock().now())
-        return SuiteRun(total, tuple(verdicts), report_files.write_suite(history.drills_dir(), run_id, total))
+        return SuiteRun(total, tuple(verdicts), history.write_suite(history.drills_dir(), run_id, total))
 
     def undo(self) -> CleanupResult:
         """Revert the leftovers of earlier drills, for ``drkit drill undo``.

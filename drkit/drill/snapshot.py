@@ -140,7 +140,7 @@ class ClusterSnapshot:
         )
 
 
-def from_objects(
+def snapshot_from_objects(
     nodes: Iterable[Object],
     pods: Iterable[Object],
     clusters: Iterable[Object] = (),
@@ -332,7 +332,7 @@ def take_snapshot(
         health: the URLs under ``health:`` in drkit.yaml.
         servers: the kubeconfig's server URLs. If empty, the first internal API endpoint is used.
     """
-    base = from_objects(
+    base = snapshot_from_objects(
         by_kind.get(cluster_health.NODE, ()),
         by_kind.get(cluster_health.POD, ()),
         by_kind.get(cluster_health.CLUSTER, ()),

@@ -11,8 +11,7 @@ from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import client, connect, fields, kubeconfig
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.cluster.nodes.connect import connect_node, is_port_open
-from drkit.cluster.nodes.inventory import cluster_machines
+from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_port_open
 from drkit.common.config import secrets
 from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, KubeUnreachable

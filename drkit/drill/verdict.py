@@ -233,3 +233,49 @@ def stand_in_caveat(names: Iterable[str]) -> str:
     joined = ", ".join(names)
     caveat = "these windows neither prove nor refute what is claimed of the reference cluster"
     return f"stand-ins: {joined}: {caveat}" if joined else ""
+
+
+@dataclass(frozen=True)
+class VerdictFinding:
+    """One reason for a verdict's outcome. With the outcome ``kept`` it is only a note."""
+
+    outcome: str
+    text: str
+
+
+def invalid(text: str) -> VerdictFinding:
+    """Return a finding that makes the run inconclusive."""
+    return VerdictFinding(INVALID, text)
+
+
+def exceeded(text: str) -> VerdictFinding:
+    """Return a finding that the cluster missed a requirement."""
+    return VerdictFinding(EXCEEDED, text)
+
+
+def lost(text: str) -> VerdictFinding:
+    """Return a finding that acknowledged writes are missing."""
+    return VerdictFinding(LOST, text)
+
+
+def note(text: str) -> VerdictFinding:
+    """Return a finding that does not affect the outcome."""
+    return VerdictFinding(KEPT, text)
+
+
+def combine_findings(findings: Iterable[VerdictFinding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+    """Return the worst outcome, all reasons (worst first) and the notes."""
+    ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.outcome))
+    reasons = tuple(finding.text for finding in ordered if finding.outcome != KEPT)
+    notes = tuple(finding.text for finding in ordered if finding.outcome == KEPT)
+    return ordered[0].outcome if ordered else KEPT, reasons, notes
+
+
+def format_seconds(seconds: float) -> str:
+    """Format a duration to the millisecond: ``14.2 s``, ``0.05 s``."""
+    return f"{round(seconds, 3):.10g} s"
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with its noun: ``1 request``, ``3 requests``."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -9,7 +9,7 @@ from drkit.common.errors import PreflightFailed
 
 if TYPE_CHECKING:
     from drkit.common.config.model import Config
-    from drkit.lab import haproxy_config
+    from drkit.lab import routing_config
 
 
 def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
@@ -22,23 +22,19 @@ def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
         return ()
     from docker.errors import DockerException  # noqa: PLC0415 - the Docker client is optional
 
-    from drkit.lab import (  # noqa: PLC0415 - slow to import
-        docker_engine,
-        extra_nodes,
-        traffic_routing,
-    )
+    from drkit.lab import docker_engine, running_lab  # noqa: PLC0415 - slow to import
     from drkit.lab.topology import ContainerRole  # noqa: PLC0415 - the Docker client is optional
 
     name = config.cluster.name
     try:
         client = docker_engine.connect()
-        container = extra_nodes.require_lab(client, name).first(ContainerRole.BALANCER)
-        return to_health_checks(traffic_routing.read_balancer(client.containers.get(container.name)), container.member)
+        container = running_lab.require_lab(client, name).first(ContainerRole.BALANCER)
+        return to_health_checks(running_lab.read_balancer(client.containers.get(container.name)), container.member)
     except DockerException as error:
         raise PreflightFailed(f"cannot query the lab {name}: {error}", "drkit lab status") from error
 
 
-def to_health_checks(setting: haproxy_config.HaproxyState, balancer: str) -> tuple[HealthCheckTiming, ...]:
+def to_health_checks(state: routing_config.HaproxyState, balancer: str) -> tuple[HealthCheckTiming, ...]:
     """Convert the configuration of the lab's load balancer, whose targets are named after nodes."""
     origin = f"the lab's load balancer {balancer}"
     return tuple(
@@ -46,11 +42,11 @@ def to_health_checks(setting: haproxy_config.HaproxyState, balancer: str) -> tup
             balancer=balancer,
             port=service.listen,
             destination=service.destination,
-            targets=tuple(sorted(setting.targets)),
+            targets=tuple(sorted(state.targets)),
             interval=TimingValue(service.check.interval, origin),
             timeout=TimingValue(service.check.timeout, origin),
             retries=TimingValue(service.check.retries, origin),
             proxy=service.proxy,
         )
-        for service in setting.services
+        for service in state.services
     )

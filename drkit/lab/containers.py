@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from docker.models.containers import Container
     from docker.models.networks import Network
 
-    from drkit.lab.container_files import ContainerFile
+    from drkit.lab.generated_files import ContainerFile
     from drkit.lab.topology import LabContainer
 
 
@@ -192,7 +192,7 @@ def create_container(
     )
 
 
-def get(engine: DockerClient, name: str) -> Container | None:
+def find_container(engine: DockerClient, name: str) -> Container | None:
     """Return a container by name, or None."""
     try:
         return engine.containers.get(name)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _API: Final = "kube-apiserver"
 _CERTIFICATE: Final = "tls/apiserver.crt"
 """The API server generates this certificate at startup."""
-SERVICES: Final = "10.43.0.0/16"
+SERVICE_CIDR: Final = "10.43.0.0/16"
 _START_SECONDS: Final = 120.0
 _POLL_SECONDS: Final = 0.05
 _ADMINISTRATORS: Final = "system:masters"
@@ -186,7 +186,7 @@ def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, l
             f"--cert-dir={directory}/tls",
             f"--token-auth-file={directory}/tokens.csv",
             "--authorization-mode=RBAC",
-            f"--service-cluster-ip-range={SERVICES}",
+            f"--service-cluster-ip-range={SERVICE_CIDR}",
             f"--service-account-issuer={_ISSUER}",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",

@@ -9,18 +9,19 @@ from typing import TYPE_CHECKING
 from docker.errors import DockerException
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
-from drkit.lab import containers, docker_engine, extra_nodes, traffic_routing
+from drkit.lab import containers, docker_engine, running_lab
 from drkit.lab.containers import RUNNING, check_inotify
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, docker_name
 from drkit.providers import naming
-from drkit.providers.desired_resources import AGENT, SERVER
 from drkit.providers.power_control import BalancerAttachment, PowerControlSpec, RemoteRevertScript
 from drkit.providers.provider import (
     ADOPTED,
+    AGENT,
     HEALTHY,
     REMOVED,
     REVERTED,
+    SERVER,
     UNHEALTHY,
     UNKNOWN,
     DnsChange,
@@ -40,10 +41,10 @@ if TYPE_CHECKING:
     from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
-    from drkit.lab.dnsmasq import LabDnsState
+    from drkit.lab.routing_config import LabDnsState
     from drkit.lab.topology import LabTopology
-    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.power_control import ProviderRevert
+    from drkit.providers.provider import DesiredResources
 
     _TargetUpdate = Callable[[Mapping[str, str]], Mapping[str, str]]
 
@@ -67,7 +68,7 @@ class LabProvider:
         with _open_lab(self._engine, self._name) as lab:
             problems = []
             for server in desired.servers:
-                existing = extra_nodes.find_member(self._engine, lab, server.name)
+                existing = running_lab.find_member(self._engine, lab, server.name)
                 if (
                     existing is not None
                     and not self._is_created_by(existing, desired.restore_id)
@@ -93,11 +94,11 @@ class LabProvider:
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
         spec = desired.server(name)
         with _open_lab(self._engine, self._name) as lab:
-            container = extra_nodes.find_member(self._engine, lab, name)
+            container = running_lab.find_member(self._engine, lab, name)
             if container is not None and not self._is_created_by(container, desired.restore_id):
                 self._retire(lab, container, desired)
                 container = None
-            node = extra_nodes.ExtraNode(
+            node = running_lab.ExtraNode(
                 member=name,
                 volume_id=naming.short_id(desired.restore_id),
                 authorized_keys=tuple(ssh_key.public_key for ssh_key in desired.keys),
@@ -108,14 +109,14 @@ class LabProvider:
                 },
             )
             if container is None:
-                container = extra_nodes.create_node(self._engine, lab, node, self._reporter)
+                container = running_lab.create_node(self._engine, lab, node, self._reporter)
             elif container.status != RUNNING:
                 # An earlier run may have stopped before this step.
-                extra_nodes.provision_node(container, lab, node)
-            extra_nodes.power_on(container)
+                running_lab.provision_node(container, lab, node)
+            running_lab.power_on(container)
             container.reload()
-            address = extra_nodes.container_address(container, lab)
-            key = extra_nodes.wait_for_ssh(container, address)
+            address = running_lab.container_address(container, lab)
+            key = running_lab.wait_for_ssh(container, address)
         return ProvisionedServer(
             name, spec.node_name, address, (address,), (address,), (key,), spec.server_type, spec.location
         )
@@ -127,12 +128,12 @@ class LabProvider:
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
         with _open_lab(self._engine, self._name) as lab:
             created = self._created_by(desired.restore_id)
-            return frozenset(filter(None, (extra_nodes.container_address(container, lab) for container in created)))
+            return frozenset(filter(None, (running_lab.container_address(container, lab) for container in created)))
 
     def running_servers(self, restore_id: str) -> dict[str, frozenset[str]]:
         with _open_lab(self._engine, self._name) as lab:
             return {
-                str(container.labels[MEMBER_LABEL]): frozenset({extra_nodes.container_address(container, lab)})
+                str(container.labels[MEMBER_LABEL]): frozenset({running_lab.container_address(container, lab)})
                 for container in self._created_by(restore_id)
                 if container.status == RUNNING
             }
@@ -141,7 +142,7 @@ class LabProvider:
         with _open_lab(self._engine, self._name) as lab:
             statuses = {}
             for name, container in self._old_containers(lab, desired).items():
-                addresses = frozenset({extra_nodes.container_address(container, lab)})
+                addresses = frozenset({running_lab.container_address(container, lab)})
                 statuses[name] = OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses)
             return tuple(
                 statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
@@ -153,7 +154,7 @@ class LabProvider:
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with _open_lab(self._engine, self._name) as lab:
             old_containers = self._old_containers(lab, desired).values()
-            addresses = {extra_nodes.container_address(container, lab) for container in old_containers}
+            addresses = {running_lab.container_address(container, lab) for container in old_containers}
             if desired.balancer is not None:
                 self._update_targets(
                     lab,
@@ -161,7 +162,7 @@ class LabProvider:
                     lambda targets: {name: address for name, address in targets.items() if address not in addresses},
                 )
             for container in old_containers:
-                extra_nodes.cut_power(container)
+                running_lab.cut_power(container)
         return self.old_server_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
@@ -182,18 +183,18 @@ class LabProvider:
     def get_dns_record(self, name: str, kind: str) -> DnsRecordSet | None:
         _require_a_record(name, kind)
         with _open_lab(self._engine, self._name) as lab:
-            return _find_record(traffic_routing.read_dns(self._container(lab, ContainerRole.DNS)), name, kind)
+            return _find_record(running_lab.read_dns(self._container(lab, ContainerRole.DNS)), name, kind)
 
     def set_dns_record(self, restore_id: str, record: DnsRecordSet) -> DnsChange:
         _require_a_record(record.name, record.kind)
-        with _open_lab(self._engine, self._name) as lab, traffic_routing.lock_routing(self._name):
+        with _open_lab(self._engine, self._name) as lab, running_lab.lock_routing(self._name):
             container = self._container(lab, ContainerRole.DNS)
-            current = traffic_routing.read_dns(container)
+            current = running_lab.read_dns(container)
             originals = dict(current.before.get(restore_id, {}))
             if record.name not in originals:
                 existing = _find_record(current, record.name, record.kind)
                 originals[record.name] = None if existing is None else [list(existing.values), existing.ttl]
-            traffic_routing.update_dns(
+            running_lab.update_dns(
                 container,
                 replace(
                     current,
@@ -241,7 +242,7 @@ class LabProvider:
                 "rename it, or use --replace",
                 code="taken",
             )
-        extra_nodes.cut_power(container)
+        running_lab.cut_power(container)
         container.rename(docker_name(lab.spec.name, naming.retired_name(member, desired.restore_id)))
 
     def _old_containers(self, lab: LabTopology, desired: DesiredResources) -> dict[str, Container]:
@@ -263,36 +264,36 @@ class LabProvider:
                 yield ResourceResult("server", member, REVERTED)
 
     def _address(self, lab: LabTopology, desired: DesiredResources, name: str) -> str:
-        container = extra_nodes.find_member(self._engine, lab, name)
+        container = running_lab.find_member(self._engine, lab, name)
         if container is None or not self._is_created_by(container, desired.restore_id):
             raise ProviderFailed(f"server {name} not found", "use --resume to create it")
-        return extra_nodes.container_address(container, lab)
+        return running_lab.container_address(container, lab)
 
     def _update_targets(self, lab: LabTopology, restore_id: str, update: _TargetUpdate) -> None:
         """Change the load balancer's targets, and record the original ones in its configuration."""
-        with traffic_routing.lock_routing(self._name):
+        with running_lab.lock_routing(self._name):
             container = self._container(lab, ContainerRole.BALANCER)
-            current = traffic_routing.read_balancer(container)
+            current = running_lab.read_balancer(container)
             before = {**current.before, restore_id: current.before.get(restore_id, current.targets)}
             desired = replace(current, targets=update(current.targets), before=before)
             if desired != current:
-                traffic_routing.update_balancer(container, desired)
+                running_lab.update_balancer(container, desired)
 
     def _revert_targets(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
-        with traffic_routing.lock_routing(self._name):
+        with running_lab.lock_routing(self._name):
             container = self._container(lab, ContainerRole.BALANCER)
-            current = traffic_routing.read_balancer(container)
+            current = running_lab.read_balancer(container)
             if restore_id in current.before:
                 remaining = {name: targets for name, targets in current.before.items() if name != restore_id}
-                traffic_routing.update_balancer(
+                running_lab.update_balancer(
                     container, replace(current, targets=current.before[restore_id], before=remaining)
                 )
                 yield ResourceResult("load balancer", lab.first(ContainerRole.BALANCER).member, REVERTED)
 
     def _revert_records(self, lab: LabTopology, restore_id: str) -> Iterator[ResourceResult]:
-        with traffic_routing.lock_routing(self._name):
+        with running_lab.lock_routing(self._name):
             container = self._container(lab, ContainerRole.DNS)
-            current = traffic_routing.read_dns(container)
+            current = running_lab.read_dns(container)
             originals = current.before.get(restore_id)
             if originals is None:
                 return
@@ -303,7 +304,7 @@ class LabProvider:
                 if original is not None:
                     records[name], ttls[name] = original
             remaining = {name: originals for name, originals in current.before.items() if name != restore_id}
-            traffic_routing.update_dns(container, replace(current, records=records, ttls=ttls, before=remaining))
+            running_lab.update_dns(container, replace(current, records=records, ttls=ttls, before=remaining))
             for name, original in originals.items():
                 yield ResourceResult("record", name, REMOVED if original is None else REVERTED)
 
@@ -312,7 +313,7 @@ class LabProvider:
 def _open_lab(engine: DockerClient, name: str) -> Iterator[LabTopology]:
     """Yield a lab's topology, and turn Docker errors inside the context into ``ProviderFailed``."""
     try:
-        yield extra_nodes.require_lab(engine, name)
+        yield running_lab.require_lab(engine, name)
     except DockerException as error:
         raise ProviderFailed(f"the Docker engine refused: {error}", "check the Docker engine's log") from error
 
@@ -330,7 +331,7 @@ def _find_record(state: LabDnsState, name: str, kind: str) -> DnsRecordSet | Non
 def read_target_health(balancer: Container, names: Collection[str]) -> tuple[TargetHealth, ...]:
     """Return the health of the named targets of a lab's load balancer."""
     statuses = {True: HEALTHY, False: UNHEALTHY, None: UNKNOWN}
-    state, checks = traffic_routing.read_balancer_and_health(balancer)
+    state, checks = running_lab.read_balancer_and_health(balancer)
     return tuple(
         TargetHealth(name, service.listen, statuses[checks.get((name, service.listen))])
         for name in state.targets
@@ -349,11 +350,11 @@ class LabPower:
 
     def has_server(self, server: str) -> bool:
         with _open_lab(self._engine, self._lab) as lab:
-            return extra_nodes.find_member(self._engine, lab, server) is not None
+            return running_lab.find_member(self._engine, lab, server) is not None
 
     def addresses(self, server: str) -> frozenset[str]:
         with _open_lab(self._engine, self._lab) as lab:
-            return frozenset({extra_nodes.container_address(self._server_container(lab, server), lab)})
+            return frozenset({running_lab.container_address(self._server_container(lab, server), lab)})
 
     def is_off(self, server: str) -> bool:
         with _open_lab(self._engine, self._lab) as lab:
@@ -361,25 +362,25 @@ class LabPower:
 
     def power_off(self, server: str) -> None:
         with _open_lab(self._engine, self._lab) as lab:
-            extra_nodes.cut_power(self._server_container(lab, server))
+            running_lab.cut_power(self._server_container(lab, server))
 
     def power_on(self, server: str) -> bool:
         with _open_lab(self._engine, self._lab) as lab:
             container = self._server_container(lab, server)
             was_off = bool(container.status != RUNNING)
             if was_off:
-                extra_nodes.power_on(container)
+                running_lab.power_on(container)
             return was_off
 
     def reset(self, server: str) -> None:
         with _open_lab(self._engine, self._lab) as lab:
             container = self._server_container(lab, server)
-            extra_nodes.cut_power(container)
-            extra_nodes.power_on(container)
+            running_lab.cut_power(container)
+            running_lab.power_on(container)
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with _open_lab(self._engine, self._lab) as lab:
-            address = traffic_routing.read_balancer(self._balancer(lab)).targets.get(server)
+            address = running_lab.read_balancer(self._balancer(lab)).targets.get(server)
             balancer = lab.first(ContainerRole.BALANCER).member
             return () if address is None else (BalancerAttachment(balancer, {"name": server, "address": address}),)
 
@@ -393,9 +394,9 @@ class LabPower:
             lambda targets: {**targets, str(attachment.target["name"]): str(attachment.target["address"])}
         )
 
-    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+    def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         with _open_lab(self._engine, self._lab) as lab:
-            return read_target_health(self._balancer(lab), wanted)
+            return read_target_health(self._balancer(lab), server_names)
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:  # noqa: ARG002 - the engine is local
         return None
@@ -404,7 +405,7 @@ class LabPower:
         return PowerControlSpec("lab", {"lab": self._lab})
 
     def _server_container(self, lab: LabTopology, server: str) -> Container:
-        container = extra_nodes.find_member(self._engine, lab, server)
+        container = running_lab.find_member(self._engine, lab, server)
         if container is None:
             raise ProviderFailed(f"the lab {self._lab} has no machine {server}")
         return container
@@ -413,12 +414,12 @@ class LabPower:
         return self._engine.containers.get(lab.first(ContainerRole.BALANCER).name)
 
     def _update_targets(self, update: _TargetUpdate) -> None:
-        with _open_lab(self._engine, self._lab) as lab, traffic_routing.lock_routing(self._lab):
+        with _open_lab(self._engine, self._lab) as lab, running_lab.lock_routing(self._lab):
             container = self._balancer(lab)
-            current = traffic_routing.read_balancer(container)
+            current = running_lab.read_balancer(container)
             desired = replace(current, targets=update(current.targets))
             if desired != current:
-                traffic_routing.update_balancer(container, desired)
+                running_lab.update_balancer(container, desired)
 
 
 def open_provider(lab: str, reporter: Reporter) -> LabProvider:

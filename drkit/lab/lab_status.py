@@ -6,11 +6,11 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import PreflightFailed
-from drkit.lab import containers, docker_engine, haproxy_config
+from drkit.lab import containers, docker_engine, routing_config
 from drkit.lab.containers import RUNNING
+from drkit.lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, locate_lab_files
 from drkit.lab.k3s.real_k3s import is_stand_in, parse_version_line
 from drkit.lab.lifecycle import list_ready_nodes
-from drkit.lab.local_files import APPEND_KEY, FULL_KEY, NODE_KEY, locate_lab_files
 from drkit.lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT
 from drkit.lab.topology import BOX_PORT, ContainerRole
 from drkit.lab.workload.deploy import workload_status
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.local_files import LabFiles
+    from drkit.lab.generated_files import LabFiles
     from drkit.lab.topology import LabTopology
 
 
@@ -53,7 +53,7 @@ def collect_status(engine: DockerClient, lab: str) -> dict[str, Any]:
 def read_k3s_version(engine: DockerClient, lab: LabTopology) -> str | None:
     """Return the k3s version line of the first running node, or None."""
     for node in lab.nodes:
-        container = containers.get(engine, node.name)
+        container = containers.find_container(engine, node.name)
         if container is not None and container.status == RUNNING:
             return parse_version_line(docker_engine.exec_in(container, "k3s", "--version")[1])
     return None
@@ -77,7 +77,7 @@ def describe_lab(
         "name": lab.spec.name,
         "state": "up" if all_running and all_ready and files.config.exists() else "incomplete",
         "datastore": str(lab.spec.datastore),
-        "k3s": {"kind": _kind(k3s), "version": k3s},
+        "k3s": {"kind": _k3s_kind(k3s), "version": k3s},
         "network": str(lab.subnet),
         "nodes": [
             {
@@ -103,7 +103,7 @@ def describe_lab(
         },
         "load_balancer": {
             "address": lab.first(ContainerRole.BALANCER).address,
-            "ports": [service.listen for service in haproxy_config.INGRESS],
+            "ports": [service.listen for service in routing_config.INGRESS_SERVICES],
         },
         "dns": {"address": lab.first(ContainerRole.DNS).address, "zone": lab.zone},
         "database": databases[0].address if databases else None,
@@ -115,7 +115,7 @@ def describe_lab(
     }
 
 
-def _kind(version: str | None) -> str | None:
+def _k3s_kind(version: str | None) -> str | None:
     if version is None:
         return None
     return "stand-in" if is_stand_in(version) else "real"

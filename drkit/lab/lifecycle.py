@@ -18,24 +18,25 @@ from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
 from drkit.common.state import exclusive_lock, write_durably
-from drkit.lab import container_files, containers, docker_engine, haproxy_config, releases
-from drkit.lab.container_files import LabCredentials, initial_files
+from drkit.lab import containers, docker_engine, generated_files, releases, routing_config
 from drkit.lab.containers import HOST_KEY, RUNNING, check_inotify
-from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
-from drkit.lab.image_recipes import read_recipe
-from drkit.lab.k3s import standin_build
-from drkit.lab.local_files import (
+from drkit.lab.generated_files import (
     APPEND_KEY,
     DATABASE_PASSWORD,
     FULL_KEY,
     NODE_KEY,
     TOKEN,
+    LabCredentials,
     LabFiles,
+    initial_files,
     locate_lab_files,
     render_drkit_yaml,
 )
+from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
+from drkit.lab.image_recipes import read_recipe
+from drkit.lab.k3s import standin_build
 from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
-from drkit.lab.workload import pod_images
+from drkit.lab.workload import artifacts
 from drkit.lab.workload.deploy import deploy_workload
 from drkit.vault.borg_command import vault_identity
 
@@ -183,7 +184,7 @@ def _ensure_images(
 
     def ensure_workload() -> None:
         if workload:
-            pod_images.ensure_all(engine, reporter)
+            artifacts.ensure_images(engine, reporter)
 
     concurrently(ensure_workload, *(partial(ensure_one, name) for name in required_recipes(spec)))
     return tags
@@ -201,7 +202,7 @@ def _converge(
     lab_files.create_missing()
 
     def start(container: LabContainer) -> None:
-        if containers.get(engine, container.name) is None:
+        if containers.find_container(engine, container.name) is None:
             capabilities = node_capabilities if container.role.is_node else ()
             containers.create_container(engine, lab, container, images[container.role.image], capabilities)
         _start_container(engine, lab, container, _read_credentials(lab_files))
@@ -268,7 +269,7 @@ def _is_healthy(container: Container, spec: LabContainer) -> bool:
         case ContainerRole.BOX:
             return containers.is_listening(spec.address, BOX_PORT, b"SSH-")
         case ContainerRole.BALANCER:
-            return containers.is_listening(spec.address, haproxy_config.INGRESS[0].listen)
+            return containers.is_listening(spec.address, routing_config.INGRESS_SERVICES[0].listen)
         case ContainerRole.DNS:
             return containers.is_listening(spec.address, DNS_PORT)
         case ContainerRole.DATABASE:
@@ -295,7 +296,7 @@ def start_k3s(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter:
             _wait_for_dns(first)
     write_durably(
         files.kubeconfig,
-        container_files.external_kubeconfig(containers.read_file(first, container_files.KUBECONFIG), lab),
+        generated_files.external_kubeconfig(containers.read_file(first, generated_files.KUBECONFIG), lab),
     )
 
 
@@ -327,14 +328,14 @@ def _start_nodes(engine: DockerClient, server: Container, nodes: Sequence[LabCon
 
 
 def _check_restarts(engine: DockerClient, node: LabContainer) -> None:
-    show = ("systemctl", "show", "--property=NRestarts", "--value", container_files.k3s_unit(node))
+    show = ("systemctl", "show", "--property=NRestarts", "--value", generated_files.k3s_unit(node))
     status, restarts = docker_engine.exec_in(engine.containers.get(node.name), *show)
     if status == 0 and int(restarts) > _MAX_RESTARTS:
         raise DrkitError(f"k3s keeps exiting on {node.member}\n{_k3s_log_tail(engine, node)}")
 
 
 def _k3s_log_tail(engine: DockerClient, node: LabContainer) -> str:
-    argv = ("journalctl", f"--unit={container_files.k3s_unit(node)}", f"--lines={process.TAIL_LINES}", "--no-pager")
+    argv = ("journalctl", f"--unit={generated_files.k3s_unit(node)}", f"--lines={process.TAIL_LINES}", "--no-pager")
     return process.tail(docker_engine.exec_in(engine.containers.get(node.name), *argv)[1])
 
 
@@ -353,7 +354,7 @@ def _wait_for_dns(server: Container) -> None:
 def _enable_k3s(engine: DockerClient, node: LabContainer) -> None:
     # Do not block: a server may need the other servers to become ready.
     docker_engine.exec_in(
-        engine.containers.get(node.name), "systemctl", "enable", "--now", "--no-block", container_files.k3s_unit(node)
+        engine.containers.get(node.name), "systemctl", "enable", "--now", "--no-block", generated_files.k3s_unit(node)
     )
 
 
@@ -364,7 +365,7 @@ def _kubectl(server: Container, *arguments: str) -> tuple[int | None, str]:
 def list_ready_nodes(engine: DockerClient, lab: LabTopology) -> list[str]:
     """Return the names of the Ready nodes, or an empty list if no server responds."""
     for server in lab.by_role(ContainerRole.SERVER):
-        container = containers.get(engine, server.name)
+        container = containers.find_container(engine, server.name)
         if container is not None and container.status == RUNNING:
             names = _ready_nodes(engine, container, lab.nodes)
             if names:
@@ -385,10 +386,10 @@ def _ready_nodes(engine: DockerClient, server: Container, nodes: Iterable[LabCon
 
 
 def _k3s_start_time(engine: DockerClient, node: LabContainer) -> float:
-    container = containers.get(engine, node.name)
+    container = containers.find_container(engine, node.name)
     if container is None or container.status != RUNNING:
         return math.inf
-    unit = container_files.k3s_unit(node)
+    unit = generated_files.k3s_unit(node)
     show = ("systemctl", "show", "--property=MainPID,ExecMainStartTimestamp", "--timestamp=unix", unit)
     return parse_start_time(docker_engine.exec_in(container, *show)[1])
 

@@ -42,20 +42,20 @@ def ensure_kubernetes() -> dict[str, Path]:
         PreflightFailed: they are not cached and cannot be downloaded.
     """
     specs = [f"kubernetes-{part} =={KUBERNETES_VERSION}" for part in ("server", "node", "client")]
-    return from_conda_forge(f"kubernetes-{KUBERNETES_VERSION}", specs, KUBERNETES_PROGRAMS)
+    return ensure_conda_programs(f"kubernetes-{KUBERNETES_VERSION}", specs, KUBERNETES_PROGRAMS)
 
 
-def from_conda_forge(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
+def ensure_conda_programs(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
     """Return self-contained programs from conda-forge packages, cached as ``name``."""
     return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch, scratch / "prefix"))
 
 
-def conda_environment(name: str, specs: Sequence[str]) -> Path:
+def ensure_conda_environment(name: str, specs: Sequence[str]) -> Path:
     """Return the prefix of conda-forge packages that need their libraries and cannot be moved."""
     return _install_once(name, partial(_download_conda, name, specs))
 
 
-def debian_tree(name: str, packages: Sequence[str], suite: str) -> Path:
+def ensure_debian_files(name: str, packages: Sequence[str], suite: str) -> Path:
     """Return a directory with the files of Debian packages, without their dependencies."""
     return _install_once(name, partial(_unpack_debian, packages, suite))
 

@@ -14,7 +14,7 @@ from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.lab.ports import free_port
 from drkit.postgres import programs
 from drkit.postgres.connection import Dsn
-from drkit.postgres.programs import START_SECONDS, unprivileged, wait_until_ready
+from drkit.postgres.programs import START_SECONDS, unprivileged_user, wait_until_ready
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -60,7 +60,7 @@ def newest_major() -> int:
 
 
 @contextmanager
-def server(
+def run_postgres(
     directory: Path, major: int | None = None, settings: Mapping[str, str] | None = None
 ) -> Iterator[LabPostgres]:
     """Run a new server for the duration of the context.
@@ -74,7 +74,7 @@ def server(
     bin_dir = programs.find_server_bin_dir(version)
     if bin_dir is None:
         raise PreflightFailed(f"PostgreSQL {version} is not installed", f"install it (Debian: postgresql-{version})")
-    user = unprivileged()
+    user = unprivileged_user()
     home = directory / "postgres"
     home.mkdir()
     if user is not None:

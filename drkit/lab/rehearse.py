@@ -12,6 +12,8 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import secrets
+import shutil
 import subprocess
 import sys
 import time
@@ -19,24 +21,27 @@ import uuid
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.common import process
+from drkit.backup.wal_archiver import BATCH_SECONDS
+from drkit.common import process, state
+from drkit.common.config.loader import edit_config
 from drkit.common.errors import DrkitError, RestoreFailed
-from drkit.lab import containers, dnsmasq, lifecycle, lost_database
+from drkit.lab import containers, lifecycle, packages, routing_config
+from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.local_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.topology import ContainerRole
-from drkit.lab.workload import pod_images
+from drkit.lab.workload import artifacts
+from drkit.lab.workload.artifacts import SITES
 from drkit.lab.workload.deploy import prepare_images
-from drkit.lab.workload.templates import SITES
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
+    from pathlib import Path
 
     from docker import DockerClient
 
     from drkit.common.progress import Reporter
+    from drkit.lab.generated_files import LabFiles
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.local_files import LabFiles
     from drkit.lab.topology import LabSpec, LabTopology
 
 
@@ -48,6 +53,10 @@ _RETRY_SECONDS = 0.5
 _HTTP_PORT = 80
 _REPORT_KEYS = ("rto_seconds", "point", "report", "critical_path", "notes", "warnings", "steps")
 """The parts of the restore's report that the rehearsal's report repeats."""
+
+
+RPO_SECONDS = 60.0
+_WRITE_SECONDS = 0.2
 
 
 def rehearse(
@@ -68,13 +77,13 @@ def rehearse(
     sites = [_SiteClient(site.host(lab.zone), lab.first(ContainerRole.DNS).address) for site in SITES]
     with reporter.task("writing documents"):
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
-    archive = pod_images.save_archive(sorted(prepare_images(engine, files, reporter)))
+    archive = artifacts.save_archive(sorted(prepare_images(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
     if under_load:
-        lost_database.enable_archiving(files.config)
+        enable_archiving(files.config)
     with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
         backup = _run_drkit(files, api, "backup", "--json")
-        writes = lost_database.load_until_disaster(files.config, sites[0].try_write) if under_load else []
+        writes = load_until_disaster(files.config, sites[0].try_write) if under_load else []
         with reporter.task("destroying every node"):
             _destroy_nodes(engine, lab, api)
         report = _run_drkit(files, api, "restore", "--to", TARGET, "--mode", mode, "--json")
@@ -95,7 +104,7 @@ def rehearse(
             f"the lab was kept for inspection; restore report: {report['report']}",
         )
     if under_load:
-        document["writes"] = lost_database.account_for_writes(writes, recovered)
+        document["writes"] = account_for_writes(writes, recovered)
         keep = keep or not document["writes"]["rpo_met"]
     if not keep:
         lifecycle.down(engine, spec.name, reporter)
@@ -137,7 +146,7 @@ def _destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) 
     for server in client.servers.get_all():
         if server.name in names:
             server.delete().wait_until_finished()
-    remaining = [node.name for node in lab.nodes if containers.get(engine, node.name) is not None]
+    remaining = [node.name for node in lab.nodes if containers.find_container(engine, node.name) is not None]
     if remaining:
         raise DrkitError(f"failed to delete lab nodes: {', '.join(remaining)}")
 
@@ -191,7 +200,7 @@ class _SiteClient:
     ) -> tuple[int, str]:
         """Return the response's status and body, or 0 and the error message."""
         try:
-            address = dnsmasq.resolve_ipv4(self.host, self.dns)
+            address = routing_config.resolve_ipv4(self.host, self.dns)
             connection = http.client.HTTPConnection(address, _HTTP_PORT, timeout=_HTTP_TIMEOUT_SECONDS)
             try:
                 connection.request(method, path, body, {"Host": self.host, **(headers or {})})
@@ -201,3 +210,67 @@ class _SiteClient:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
             return 0, str(error)
+
+
+@dataclass(frozen=True)
+class AttemptedWrite:
+    """A write, and the monotonic time of its acknowledgment, if there was one."""
+
+    key: str
+    acknowledged: float | None
+
+
+def enable_archiving(config: Path) -> None:
+    """Add ``continuous: true`` to a lab's configuration, and install the replication clients on this host."""
+    installed = packages.install_postgresql(state.cache_dir() / "packages" / "postgresql-17")
+    clients = config.with_name("replication-clients")
+    shutil.rmtree(clients, ignore_errors=True)
+    clients.mkdir()
+    for program in ("pg_receivewal", "pg_basebackup"):
+        (clients / program).symlink_to(installed / program)
+    databases = [{"cnpg": "postgres/main-db", "continuous": True}]
+    text = edit_config(
+        config.read_text("utf-8"), {("databases",): databases, ("postgresql", "bin_dirs"): [clients.name]}
+    )
+    state.write_durably(config, text)
+
+
+def load_until_disaster(config: Path, write: Callable[[str], bool]) -> list[AttemptedWrite]:
+    """Write while the WAL is archived, then kill the archiver at a random moment.
+
+    The archiver has a state directory of its own, which is lost with it: only what reached the vault counts.
+    """
+    writes: list[AttemptedWrite] = []
+    with state.workspace(config.parent) as home:
+        env = {**process.clean_environment(), "XDG_STATE_HOME": str(home), "XDG_CACHE_HOME": str(home)}
+        argv = [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config)]
+        archiver = process.spawn(argv, env=env, stderr=sys.stderr.fileno())
+        try:
+            deadline = time.monotonic() + 2 * RPO_SECONDS + secrets.randbelow(int(BATCH_SECONDS))
+            while time.monotonic() < deadline:
+                key = secrets.token_hex(16)
+                writes.append(AttemptedWrite(key, time.monotonic() if write(key) else None))
+                process.pause(_WRITE_SECONDS)
+        finally:
+            archiver.kill()
+            process.stop(archiver)
+    return writes
+
+
+def account_for_writes(writes: Sequence[AttemptedWrite], recovered: Collection[str]) -> dict[str, Any]:
+    """Count recovered and lost writes. The RPO is met if only writes of the last minute are lost."""
+    times = {write.key: write.acknowledged for write in writes if write.acknowledged is not None}
+    if not times or max(times.values()) - min(times.values()) <= RPO_SECONDS:
+        raise DrkitError("the drill is invalid: writes were acknowledged for less than a minute")
+    newest = max((at for key, at in times.items() if key in recovered), default=min(times.values()))
+    lost = [at for key, at in times.items() if key not in recovered]
+    gaps, seconds = sum(at < newest for at in lost), max(times.values()) - newest
+    return {
+        "acknowledged": len(times),
+        "recovered": len(times) - len(lost),
+        "lost_at_the_end": len(lost) - gaps,
+        "lost_before_the_end": gaps,
+        "unacknowledged": len(writes) - len(times),
+        "rpo_seconds": round(seconds, 1),
+        "rpo_met": not gaps and seconds <= RPO_SECONDS,
+    }

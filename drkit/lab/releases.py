@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
     from drkit.common.progress import Reporter
-    from drkit.lab.local_files import LabFiles
+    from drkit.lab.generated_files import LabFiles
 
 
 REGISTRY_VARIABLE = "DRKIT_LAB_REGISTRY"

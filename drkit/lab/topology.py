@@ -36,7 +36,7 @@ rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting th
 
 DISK_VARIABLE = "LAB_DISK_GIB"
 """Passes the size of ``/var/lib/rancher`` to lab-init."""
-_LOOPS = ("c 10:237 rwm", "b 7:* rwm")
+_LOOP_DEVICE_RULES = ("c 10:237 rwm", "b 7:* rwm")
 """Device rules for ``/dev/loop-control`` and ``/dev/loop*`` (Linux: devices.txt)."""
 
 BOX_PORT = 23
@@ -195,7 +195,7 @@ class LabContainer:
     @property
     def devices(self) -> tuple[str, ...]:
         """Additional device cgroup rules. lab-init creates the device files."""
-        return _LOOPS if self.disk and self.role.is_node else ()
+        return _LOOP_DEVICE_RULES if self.disk and self.role.is_node else ()
 
     @property
     def security_options(self) -> tuple[str, ...]:

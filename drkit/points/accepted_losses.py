@@ -15,7 +15,7 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names
-from drkit.points.signed_comments import decode_record, encode_record
+from drkit.points.signing import decode_record, encode_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -73,7 +73,7 @@ class Rollback:
 
     def lost(self, point: str) -> bool:
         """Return whether the rollback removed the point with this id."""
-        return point not in self.remaining and self._is_after(point)
+        return point not in self.remaining and self._happened_after(point)
 
     def explains(self, archive: str) -> bool:
         """Return whether the archive is missing because of the rollback."""
@@ -81,11 +81,11 @@ class Rollback:
         if name is None:
             return False
         is_verification = name.part.startswith(archive_names.VERIFIED)
-        if is_verification and self._is_after(name.part.removeprefix(archive_names.VERIFIED)):
+        if is_verification and self._happened_after(name.part.removeprefix(archive_names.VERIFIED)):
             return True
         return self.lost(name.point)
 
-    def _is_after(self, stamp: str) -> bool:
+    def _happened_after(self, stamp: str) -> bool:
         time = archive_names.point_time(stamp)
         return time is not None and time < parse_timestamp(self.at)
 

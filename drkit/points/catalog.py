@@ -366,9 +366,7 @@ def open_descriptor(
             warn(fallback_message(f"the descriptor of {point.id}", failed, vault, last_error))
         failed = vault
         try:
-            return decode_descriptor(
-                _cached_descriptor_text(vaults[vault], name, archive_id, sha256), verifier, sha256
-            )
+            return decode_descriptor(_cached_descriptor_text(vaults[vault], name, archive_id, sha256), verifier, sha256)
         except (VerificationFailed, WrongKey, NoSuchPoint) as error:
             last_error = error
         except DrkitError as error:  # the vault became unreachable after it was listed
@@ -401,8 +399,6 @@ def read_descriptor_text(vault: Vault, name: str) -> bytes:
         while block := reader.read(_BLOCK):
             size += len(block)
             if size > MAX_DESCRIPTOR_BYTES:
-                raise VerificationFailed(
-                    f"{name} is larger than {MAX_DESCRIPTOR_BYTES} bytes, the descriptor limit"
-                )
+                raise VerificationFailed(f"{name} is larger than {MAX_DESCRIPTOR_BYTES} bytes, the descriptor limit")
             blocks.append(block)
     return b"".join(blocks)

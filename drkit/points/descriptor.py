@@ -15,14 +15,14 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import BackupFailed, VerificationFailed
-from drkit.points.signed_comments import decode_record, encode_record
+from drkit.points.signing import decode_record, encode_record
 
 if TYPE_CHECKING:
     from drkit.points.signing import Signer, Verifier
 
 
 FORMAT = 1
-FILE = "descriptor.json"
+DESCRIPTOR_FILE = "descriptor.json"
 """The file name inside the descriptor's archive."""
 MAX_DESCRIPTOR_BYTES = 64 * 1024 * 1024
 """A bound for untrusted input. A descriptor with 100,000 tables takes 10 MB."""
@@ -82,7 +82,7 @@ class SourceEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class Shrinkage:
-    """A source lost most of its content since the point ``last_good`` in one vault; see ``drkit.points.shrinkage``."""
+    """A source lost most of its content since the point ``last_good`` in one vault; see ``drkit.points.retention``."""
 
     source: str
     vault: str

@@ -228,9 +228,7 @@ def explain_missing_archives(
     catalog: Catalog, rules: Mapping[str, RetentionPolicy], recorded: Mapping[str, RecordedArchives]
 ) -> Catalog:
     """Return the catalog with pruned and acknowledged archives marked, so they do not count as damage."""
-    by_vault = {
-        name: pruned_points(catalog.points, name, keep, recorded[name].removed) for name, keep in rules.items()
-    }
+    by_vault = {name: pruned_points(catalog.points, name, keep, recorded[name].removed) for name, keep in rules.items()}
     points = (
         replace(
             point,

@@ -59,7 +59,8 @@ def with_earlier(source: SourceEntry, earlier: Iterable[SourceEntry]) -> SourceE
 
 def _has_failed(kind: Resource, export: SourceEntry) -> bool:
     return any(
-        _group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")} for name in export.details["unreadable"]
+        _group_and_plural(name) in {(kind.group, kind.plural), (kind.group, "")}
+        for name in export.details["unreadable"]
     )
 
 

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
+
+from cronsim import CronSim, CronSimError
 
 from drkit.common.clock import parse_timestamp
 from drkit.common.config.sections import GROUPS, source_matches, source_names
-from drkit.points import removed_sources
+from drkit.points import selection
 from drkit.points.descriptor import RESTORED
 from drkit.points.selection import backup_group
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from datetime import datetime
 
     from drkit.common.config.model import Config
     from drkit.points.catalog import Catalog
     from drkit.points.descriptor import Descriptor, SourceEntry
     from drkit.points.point import Point
-    from drkit.points.removed_sources import ExpectedSources
+    from drkit.points.selection import ExpectedSources
 
 
 _CLOCK_TOLERANCE = timedelta(days=1)
@@ -28,6 +29,20 @@ _CLOCK_TOLERANCE = timedelta(days=1)
 UNSEALED = "archives of unfinished backups"
 INCOMPLETE = "is incomplete"
 """Message suffixes by which ``drkit status`` recognizes problems that it reports separately."""
+
+DAY = 86400.0
+UNSCHEDULED_SECONDS = 26 * 3600.0
+"""Age limit for a vault without a schedule. The same as the default of ``drills.backup_limit``."""
+DEEP_VERIFY_SECONDS = 8 * DAY
+"""Age limit for deep verifications without a schedule."""
+LATE_SECONDS = 1800.0
+"""A run counts as missed if it has not started this long after it was due."""
+_MIN_SLACK_SECONDS = 3600.0
+_SLACK_RATIO = 0.1
+_MIN_SAMPLE_RUNS = 13
+_MIN_SAMPLE_PERIOD = timedelta(days=8)
+_SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
+"""A fixed start makes the result independent of the current time."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +99,7 @@ def assess_recoverability(
 
     ``descriptor`` is that of the newest point with manifests, if it can be read.
     """
-    configured = removed_sources.expected_sources(config)
+    configured = selection.expected_sources(config)
     known = {source.name for point in catalog.points for source in point.summary.complete_sources}
     known |= {source.name for point in catalog.points[:1] for source in point.summary.sources}
     # List a configured CloudNativePG cluster under its own name if none of its databases was ever seen.
@@ -145,7 +160,7 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         added=entry.added,
         seconds=_duration(entry),
         copies=len(complete),
-        removed=removed_sources.is_removed(name, entry.kind, points, configured),
+        removed=selection.is_removed(name, entry.kind, points, configured),
         result=(attempt or entry).status,
         error=(attempt or entry).error,
     )
@@ -156,3 +171,31 @@ def _duration(entry: SourceEntry) -> float | None:
         return (parse_timestamp(entry.ended) - parse_timestamp(entry.started)).total_seconds()
     except ValueError:
         return None
+
+
+def longest_interval(schedule: str) -> float | None:
+    """Return the longest interval of a cron expression in seconds, or None if it is invalid or never runs.
+
+    The sample covers at least eight days, to include a weekend, and at least a year of monthly runs.
+    """
+    longest, previous = None, _SAMPLE_START
+    try:
+        for number, run in enumerate(CronSim(schedule, _SAMPLE_START)):
+            if number:  # the first run has no predecessor
+                longest = max(longest or 0.0, (run - previous).total_seconds())
+            if number >= _MIN_SAMPLE_RUNS and run - _SAMPLE_START > _MIN_SAMPLE_PERIOD:
+                break
+            previous = run
+    except CronSimError:
+        return None
+    return longest
+
+
+def max_age(interval: float | None, default: float, last_duration: float = 0.0) -> float:
+    """Return the age limit in seconds: the interval plus slack, or ``default`` without a schedule.
+
+    The slack is the largest of one hour, a tenth of the interval, and twice the duration of the last run.
+    """
+    if interval is None:
+        return default
+    return interval + max(_MIN_SLACK_SECONDS, _SLACK_RATIO * interval, 2 * last_duration)

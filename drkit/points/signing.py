@@ -7,8 +7,9 @@ delegated key is ``ISSUER KEY CERTIFICATE``, so verifiers need no new trusted ke
 from __future__ import annotations
 
 import base64
+import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Literal
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
@@ -19,6 +20,7 @@ from drkit.common.config import secrets
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
 
     from drkit.common.config.model import Config
@@ -27,7 +29,10 @@ if TYPE_CHECKING:
 _PREFIX = "ed25519:"
 _DELEGATION = "Delegation: "
 """Starts the line before the PEM block of a delegated key."""
-_CERTIFIES = b"drkit key for databases only: "
+_CERTIFICATE_PREFIX = b"drkit key for databases only: "
+
+
+RecordKind = Literal["verified", "accepted", "rollback", "wal"]
 
 
 class Signer:
@@ -49,7 +54,7 @@ class Signer:
             raise WrongKey("cannot delegate: signing_key is a delegated key", "run this where the main signing key is")
         key = Ed25519PrivateKey.generate()
         public = _encode_public_key(key.public_key())
-        return f"{_DELEGATION}{self.public} {public} {self.sign(_CERTIFIES + public.encode())}\n{_pem(key)}"
+        return f"{_DELEGATION}{self.public} {public} {self.sign(_CERTIFICATE_PREFIX + public.encode())}\n{_pem(key)}"
 
 
 @dataclass(frozen=True)
@@ -69,7 +74,7 @@ class Verifier:
         """
         if isinstance(key, str) and key.isascii() and key.count(" ") == 2:  # noqa: PLR2004 - the three parts below
             issuer, key, certificate = key.split(" ")
-            self.check(_CERTIFIES + key.encode(), issuer, certificate)
+            self.check(_CERTIFICATE_PREFIX + key.encode(), issuer, certificate)
             if not databases_only:
                 raise WrongKey(
                     f"signed with {key}, which may sign backups of databases only",
@@ -100,7 +105,7 @@ def load_verifier(config: Config) -> Verifier:
     if public_path is not None and public_path.exists():
         keys |= _read_public(public_path)
     elif config.signing_key.file is None or config.signing_key.file.exists():
-        keys.add(_load(config).issuer)
+        keys.add(_load_signer(config).issuer)
     return Verifier(frozenset(keys))
 
 
@@ -124,7 +129,7 @@ def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:
     """
     file = config.signing_key.file
     if file is None or file.exists():
-        return _load(config)
+        return _load_signer(config)
     if not may_create:
         raise WrongKey(
             f"{file} is missing, but the vault holds recovery points that it signed",
@@ -132,7 +137,7 @@ def load_or_create_signer(config: Config, *, may_create: bool) -> Signer:
         )
     try:
         state.write_durably(file, generate_signing_key())
-        created = _load(config)
+        created = _load_signer(config)
         state.write_durably(public_key_path(file), f"{created.public}\n")
     except OSError as error:
         raise ConfigurationError(
@@ -155,10 +160,10 @@ def _pem(key: Ed25519PrivateKey) -> str:
 def existing_signer(config: Config) -> Signer | None:
     """Return the signing key, or None if this machine does not have it."""
     file = config.signing_key.file
-    return None if file is not None and not file.exists() else _load(config)
+    return None if file is not None and not file.exists() else _load_signer(config)
 
 
-def _load(config: Config) -> Signer:
+def _load_signer(config: Config) -> Signer:
     text = secrets.fetch(config.signing_key, "signing_key")
     try:
         key = serialization.load_pem_private_key(text.encode(), password=None)
@@ -168,3 +173,33 @@ def _load(config: Config) -> Signer:
         raise ConfigurationError("signing_key: wrong key type; expected Ed25519 in PEM form")
     first_line = text.partition("\n")[0].strip()
     return Signer(key, first_line.removeprefix(_DELEGATION) if first_line.startswith(_DELEGATION) else "")
+
+
+def encode_record(kind: RecordKind, record: Mapping[str, Any], signer: Signer) -> str:
+    """Return the record as a signed archive comment: ``drkit1-KIND.BODY.SIGNATURE``.
+
+    The body is JSON in URL-safe base64. It repeats the kind, so that the signature covers the kind too.
+    """
+    document = {"kind": kind, "key": signer.public, "record": record}
+    body = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
+    return f"drkit1-{kind}.{base64.urlsafe_b64encode(body).decode()}.{signer.sign(body)}"
+
+
+def decode_record(kind: RecordKind, comment: str, verifier: Verifier) -> dict[str, Any]:
+    """Return the record in a comment.
+
+    Raises:
+        VerificationFailed: the comment is malformed, is of another kind or has a bad signature.
+        WrongKey: the signing key is not trusted, or is a delegated one.
+    """
+    try:
+        marker, packed, signature = comment.split(".")
+        body = base64.urlsafe_b64decode(packed)
+        document = json.loads(body)
+        key, signed_kind, record = document["key"], document["kind"], dict(document["record"])
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise VerificationFailed("the signed record is malformed") from error
+    verifier.check(body, key, signature)
+    if (marker, signed_kind) != (f"drkit1-{kind}", kind):
+        raise VerificationFailed(f"the signed record is not of the kind {kind}")
+    return record

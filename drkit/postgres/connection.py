@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     import psycopg
 
 
-APPLICATION = "drkit"
+APPLICATION_NAME = "drkit"
 """The default ``application_name``."""
 _CONNECT_SECONDS = 15
 _TRANSACTION_POOLER_MESSAGE = (
@@ -52,7 +52,7 @@ class Dsn:
 
     parameters: Mapping[str, str]
     password: str | None
-    application: str = APPLICATION
+    application: str = APPLICATION_NAME
     """The ``application_name`` of drkit's sessions and of the client programs it starts."""
     trust_settings: bool = field(default=False, kw_only=True)
     """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""

@@ -113,7 +113,7 @@ class PsycopgSession:
 
 def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
     """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
-    from psycopg import errors, pq  # noqa: PLC0415 - slow import
+    from psycopg import errors, pq  # noqa: PLC0415 - slow to import
 
     def wait(event: int) -> None:
         poll = select.poll()

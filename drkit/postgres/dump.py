@@ -15,13 +15,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
-from drkit.common.errors import SourceFailed, StartAgain
+from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
-from drkit.postgres import dump_format, fingerprints, name_locks, system_catalog
+from drkit.postgres import dump_format, fingerprints, system_catalog
 from drkit.postgres.database_access import LocalDumpProcess
 from drkit.postgres.dump_format import DumpReader, InvalidDump, UnknownDumpVersion
-from drkit.postgres.materialized_views import fingerprint_views
-from drkit.postgres.name_locks import LOCK_SECONDS
+from drkit.postgres.fingerprints import fingerprint_views
 from drkit.postgres.programs import major_version
 from drkit.postgres.source_settings import read_source_settings
 from drkit.postgres.sql_session import (
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from drkit.postgres.database_access import DumpProcess, DumpSource
     from drkit.postgres.dump_format import Toc
     from drkit.postgres.source_settings import SourceSettings
-    from drkit.postgres.sql_session import ManagedSession, RowTotals
+    from drkit.postgres.sql_session import ManagedSession, RowTotals, SqlSession
 
 
 _BLOCK = 256 * 1024
@@ -49,7 +48,25 @@ _BUSY_STATES = (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, UNDEFINED_SCHEMA, SERIALIZA
 _SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")
 
 
-class TablesBusy(StartAgain):
+LOCK_SECONDS = 10
+_TABLES_PER_LOCK = 500
+_QUALIFIED_NAME = "format('%I.%I', n.nspname, c.relname)"
+_RELATIONS = """
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace
+ where c.relkind in ('r', 'S') and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
+   and (c.oid in (select unnest(extconfig) from pg_extension) or not exists (
+           select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e'))"""
+# Renaming a schema takes no lock, but it waits for a lock on the catalog row. A row that has changed since the snapshot
+# causes a serialization failure.
+_LOCK_SCHEMAS = """
+select 1 from pg_namespace n join pg_database d on d.datname = current_database()
+  join pg_roles r on r.oid = case pg_get_userbyid(nspowner) when 'pg_database_owner' then d.datdba else nspowner end
+ where not r.rolsuper and n.nspname !~ '^pg_' and n.oid in (select relnamespace from pg_class)
+   for share of n"""
+
+
+class TablesBusy(SourceInterrupted):
     """Another session locked or changed a table while the dump started. Retry with a new snapshot."""
 
 
@@ -84,7 +101,7 @@ class DatabaseDump:
         fingerprints.prepare_session(session)
         self.server = system_catalog.read_server_facts(session, time.time())
         self._client_version = self.server.version
-        self._is_privileged = name_locks.can_lock_schemas(session)
+        self._is_privileged = can_lock_schemas(session)
         snapshot = self._take_snapshot()
         self._tables = system_catalog.list_tables(session)
         self._sequences = system_catalog.list_sequences(session)
@@ -158,7 +175,7 @@ class DatabaseDump:
             )
         session.execute(f"begin isolation level repeatable read, read {'write' if self._is_privileged else 'only'}")
         ((snapshot,),) = session.execute("select pg_catalog.pg_export_snapshot()")
-        if replaced := name_locks.lock_names(session, schemas=self._is_privileged):
+        if replaced := lock_names(session, schemas=self._is_privileged):
             raise TablesBusy(f"{label}: relations were replaced as the dump started: {', '.join(replaced)}")
         if rewritten := system_catalog.list_rewritten_tables(session):
             raise TablesBusy(f"{label}: tables were truncated or rewritten as the dump started: {', '.join(rewritten)}")
@@ -183,7 +200,7 @@ class DatabaseDump:
 
     def _inspect(self, incoming: int, write: Callable[[bytes], None]) -> fingerprints.Fingerprint:
         """Forward the dump and return its tables and sequences, or an empty fingerprint for an unknown format."""
-        blocks = _pass_on(incoming, write)
+        blocks = _forward_blocks(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
         try:
             reader = DumpReader(blocks if directory is None else [(directory / "toc.dat").read_bytes()])
@@ -231,7 +248,7 @@ class DatabaseDump:
         return error
 
 
-def _pass_on(incoming: int, write: Callable[[bytes], None]) -> Iterator[bytes]:
+def _forward_blocks(incoming: int, write: Callable[[bytes], None]) -> Iterator[bytes]:
     """Copy and yield blocks. Close the input as soon as that ends, so that its writer cannot stay blocked."""
     widen_pipe(incoming)
     with os.fdopen(incoming, "rb", buffering=0) as pipe:
@@ -273,3 +290,41 @@ def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
             kind = TablesBusy if error.sqlstate in _BUSY_STATES else SourceFailed
             raise kind(f"{access.display_name}: {process.tail(str(error))}") from error
         raise
+
+
+def can_lock_schemas(session: SqlSession) -> bool:
+    """Return whether the session is a superuser's on a primary."""
+    ((allowed,),) = session.execute("select current_setting('is_superuser')::bool and not pg_is_in_recovery()")
+    return bool(allowed)
+
+
+def lock_names(session: SqlSession, *, schemas: bool) -> list[str]:
+    """Lock all dumped tables and sequences, and return the names that no longer refer to the snapshot's object.
+
+    pg_dump lists objects in the snapshot but reads them by name, and a name resolves to the newest object. It reads
+    sequences with a query. An owner who puts an indexed table in a sequence's place, by renaming the sequence or its
+    schema, would have the index's expressions evaluated with the privileges of the backup.
+
+    Args:
+        schemas: also lock the schemas that roles other than superusers can rename. See ``can_lock_schemas``.
+    """
+    session.execute(f"set local lock_timeout = '{LOCK_SECONDS}s'")
+    if schemas:
+        session.execute(_LOCK_SCHEMAS)
+    tables = [
+        f"only {name}" for (name,) in session.execute(f"select {_QUALIFIED_NAME} {_RELATIONS} and c.relkind = 'r'")
+    ]
+    for offset in range(0, len(tables), _TABLES_PER_LOCK):
+        session.execute(f"lock table {', '.join(tables[offset : offset + _TABLES_PER_LOCK])} in access share mode")
+    # LOCK refuses sequences. This function locks one by its OID until the transaction ends.
+    session.execute(
+        "select count(case when pg_relation_filenode(c.oid) is not null then pg_sequence_last_value(c.oid) end)"
+        f" {_RELATIONS} and c.relkind = 'S'"
+    )
+    session.execute("set local lock_timeout = 0")
+    # A name that was swapped for the LOCK and swapped back would leave its object unlocked.
+    locked = "c.oid in (select relation from pg_locks where pid = pg_backend_pid())"
+    rows = session.execute(
+        f"select {_QUALIFIED_NAME}, to_regclass({_QUALIFIED_NAME})::oid = c.oid and {locked} {_RELATIONS} order by 1"
+    )
+    return [name for name, is_same in rows if not is_same]

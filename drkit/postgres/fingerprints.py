@@ -15,9 +15,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from drkit.postgres import system_catalog
-from drkit.postgres.materialized_views import compare_views
 from drkit.postgres.source_settings import set_statement
-from drkit.postgres.sql_session import RowTotals, TableScan, order_by_name, quote_identifier, quote_literal
+from drkit.postgres.sql_session import (
+    RowTotals,
+    StatementFailed,
+    TableScan,
+    order_by_name,
+    quote_identifier,
+    quote_literal,
+)
+from drkit.postgres.system_catalog import HAS_PLANNED_CODE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -58,6 +65,19 @@ _BATCH = 50
 _FORCED_ROW_SECURITY = "select oid::regclass::text from pg_class where relforcerowsecurity and row_security_active(oid)"
 
 
+_VIEWS = f"""
+select format('%I.%I', n.nspname, c.relname), c.oid::int8, pg_get_userbyid(c.relowner), {HAS_PLANNED_CODE},
+       (select bool_and(rolsuper or rolname in (current_user, session_user)) from pg_roles where oid in (
+            c.relowner, case pg_get_userbyid(n.nspowner) when 'pg_database_owner' then d.datdba else n.nspowner end))
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace join pg_database d on d.datname = current_database()
+ where c.relkind = 'm' and c.relispopulated
+   and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
+ order by 1"""  # noqa: S608 - constants
+# format() uses output functions, which only a superuser can define; a cast to text could be the owner's.
+_DIGEST = """select format('%s rows, checksum %s', count(*),
+    coalesce(sum(hashtextextended(format('%s', row(v.*)) collate "C", 0)), 0)) from {name} as v"""
+
+
 def prepare_session(session: SqlSession) -> None:
     """Apply the session settings that fingerprints require."""
     for statement in _CANONICAL_SETTINGS:
@@ -75,7 +95,9 @@ def take_fingerprint(
     """
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
     if original is not None:
-        tables = [_as_dumped(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables]
+        tables = [
+            _without_generated_columns(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables
+        ]
         encoding = original["encoding"]
     totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
@@ -93,7 +115,7 @@ def take_fingerprint(
     return {"tables": table_fingerprints(tables, {**totals, **scans}), "large_objects": count_large_objects(session)}
 
 
-def _as_dumped(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
+def _without_generated_columns(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
     """Leave out the generated columns that the load had to turn into ordinary ones."""
     return table._replace(columns=[name for name in table.columns if name not in recorded.get("generated", ())])
 
@@ -187,7 +209,7 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     for name in sorted(before.keys() & after.keys()):  # a restore may move rows between partitions
         groups.setdefault(before[name].get("partition_of", [name])[-1], []).append(name)
     for root, names in groups.items():
-        (rows, checksum), (actual_rows, actual_checksum) = _add_up(before, names), _add_up(after, names)
+        (rows, checksum), (actual_rows, actual_checksum) = _sum_partitions(before, names), _sum_partitions(after, names)
         if rows != actual_rows:
             problems.append(f"table {root} has {actual_rows} rows, expected {rows}")
         elif None not in (checksum, actual_checksum) and checksum != actual_checksum:
@@ -195,7 +217,7 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
     return problems + _diff_sequences_and_large_objects(expected, actual)
 
 
-def _add_up(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
+def _sum_partitions(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
     rows, checksums = sum(tables[name]["rows"] for name in names), [tables[name].get("checksum") for name in names]
     if len(names) == 1 or None in checksums:
         return rows, checksums[0]
@@ -228,3 +250,65 @@ def batches(names: Sequence[str]) -> Iterator[Sequence[str]]:
     """Split names into groups that share one round trip to the server."""
     for offset in range(0, len(names), _BATCH):
         yield names[offset : offset + _BATCH]
+
+
+def fingerprint_views(session: SqlSession, *, can_switch_role: bool) -> dict[str, str | None]:
+    """Return a digest of each populated view, or ``None`` if it cannot be read safely. Call it in a transaction.
+
+    Args:
+        can_switch_role: the session is a superuser's and may write.
+    """
+    digests: dict[str, str | None] = {}
+    for name, oid, owner, has_code, is_trusted in session.execute(_VIEWS).fetchall():
+        digests[name] = None
+        if has_code or not (is_trusted or can_switch_role):
+            continue
+        session.execute("savepoint view")
+        try:
+            session.execute("set local lock_timeout = '2s'")  # a running REFRESH must not hold up the backup
+            query = _DIGEST.format(name=name) if is_trusted else _digest_query_as_owner(session, name, oid, owner)
+            digests[name] = session.execute(query).fetchall()[0][0]
+        except StatementFailed as error:
+            if not error.sqlstate:
+                raise
+        session.execute("rollback to view")
+        session.execute("release view")
+        session.execute("deallocate all")
+    return digests
+
+
+def _digest_query_as_owner(session: SqlSession, name: str, oid: int, owner: str) -> str:
+    """Return a query that computes the view's digest with the privileges of its owner."""
+    query = _DIGEST.format(name=name)
+    for statement in (
+        f"prepare lock_view as {query}",  # locks without planning
+        "set local session_replication_role = replica",  # no event triggers
+        f"create function pg_temp.digest() returns text language sql security definer as {quote_literal(query)}",
+        f"alter function pg_temp.digest() owner to {quote_identifier(owner)}",
+        "set local session_replication_role = origin",
+        "set local transaction_read_only = on",
+    ):
+        session.execute(statement)
+    return f"select case when to_regclass({quote_literal(name)})::oid::int8 = {int(oid)} then pg_temp.digest() end"
+
+
+def compare_views(session: SqlSession, expected: Mapping[str, str | None]) -> list[str]:
+    """Return a warning for each restored view that is not known to hold its original rows."""
+    warnings = []
+    for name, recorded in expected.items():
+        if recorded is None:
+            warnings.append(f"materialized view {name} was refreshed but not compared: the backup could not read it")
+            continue
+        try:
+            ((actual,),) = session.execute(_DIGEST.format(name=name))
+        except StatementFailed as error:
+            if not error.sqlstate:
+                raise
+            warnings.append(f"materialized view {name} cannot be compared: {error.reason}")
+            continue
+        if actual != recorded:
+            warnings.append(
+                f"materialized view {name} was refreshed and has other contents ({actual.partition(',')[0]}, had"
+                f" {recorded.partition(',')[0]}): it was stale, or depends on the time or on a session's settings"
+            )
+    return warnings

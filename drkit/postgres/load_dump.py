@@ -14,10 +14,10 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from drkit.postgres import pg_restore, row_obstacles
+from drkit.postgres import pg_restore
 from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA
 from drkit.postgres.source_settings import owner_settings, set_statement
-from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
+from drkit.postgres.sql_session import quote_identifier, quote_literal, split_identifiers, try_statement
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,6 +41,35 @@ _COLLATIONS = """select quote_ident(collname) from pg_collation
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
 _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
+
+
+# Parents come first, because an inherited constraint cannot be dropped.
+_TABLE_AND_PARENTS = """
+with recursive family (oid, depth) as (
+    select to_regclass({table})::oid, 0
+    union select inhparent, depth + 1 from pg_inherits join family on inhrelid = family.oid
+), members as (select oid, max(depth) as depth from family group by oid)"""
+_CHECK_CONSTRAINTS = """
+select format('check constraint %I of %s', conname, name), format('ALTER %s DROP CONSTRAINT %I', name, conname),
+       format('ALTER %s ADD CONSTRAINT %I %s;', name, conname, pg_get_constraintdef(c.oid)),
+       format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, regexp_replace(name, '^TABLE ', ''),
+              obj_description(c.oid, 'pg_constraint'))
+  from pg_constraint c left join members m on m.oid = conrelid,
+       lateral (select case contypid when 0 then 'TABLE ' || conrelid::regclass::text
+                                     else 'DOMAIN ' || contypid::regtype::text end) as parent (name)
+ where contype = 'c' and conislocal and (m.oid is not null or contypid <> 0 and (
+           strpos({reason}, '"' || conname || '"') > 0
+           or contypid in (select atttypid from pg_attribute join members on attrelid = members.oid)))
+ order by depth desc"""
+_GENERATED_COLUMNS = """
+select format('values of generated column %s.%I', attrelid::regclass, attname),
+       format('ALTER TABLE %s ALTER %I DROP EXPRESSION, ALTER %2$I DROP NOT NULL', attrelid::regclass, attname),
+       format('ALTER TABLE %s DROP %I, ADD %2$I %s GENERATED ALWAYS AS (%s) STORED%s;', attrelid::regclass, attname,
+              format_type(atttypid, atttypmod), pg_get_expr(adbin, adrelid), case when attnotnull then ' NOT NULL' end),
+       ''
+  from pg_attribute join members on attrelid = members.oid join pg_attrdef on (adrelid, adnum) = (attrelid, attnum)
+ where attgenerated = 's' and attinhcount = 0"""
+_ADD_CONSTRAINT = re.compile(r'(ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT ((?:"[^"]*")+|\S+)')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -214,7 +243,7 @@ class DumpLoad:
         """Reload refused tables without the definitions that rejected their rows, and return the remaining errors."""
         row_errors = [error for error in errors if (entry := self._entry(error)) and entry.kind == TABLE_DATA]
         others = [error for error in errors if error not in row_errors]
-        removed: list[tuple[row_obstacles.RowObstacle, TocEntry]] = []
+        removed: list[tuple[RowObstacle, TocEntry]] = []
         progress = True
         # An error with a statement means that COPY did not start, so the rows were not the cause.
         while any(not error.statement for error in row_errors):
@@ -222,7 +251,7 @@ class DumpLoad:
             obstacles = [
                 (obstacle, entry)
                 for entry, error in refused
-                for obstacle in row_obstacles.remove_obstacles(
+                for obstacle in remove_obstacles(
                     self._session, self._toc.name(entry), error.reason, last_resort=not progress
                 )
             ]
@@ -232,7 +261,7 @@ class DumpLoad:
             previous, row_errors = row_errors, self._run([entry for entry, _ in refused])
             progress = bool(obstacles) or len(row_errors) < len(previous)
         for obstacle, entry in reversed(removed):
-            if failure := row_obstacles.add_again(self._session, obstacle, self._settings(entry)):
+            if failure := restore_obstacle(self._session, obstacle, self._settings(entry)):
                 self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
         return [*row_errors, *others]
 
@@ -263,8 +292,60 @@ class DumpLoad:
         if entry.kind == TABLE_DATA:
             statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
-            validation = row_obstacles.add_not_valid(self._session, statement)
+            validation = add_not_valid(self._session, statement)
             reason, statement = (f"{reason} (added as NOT VALID)", validation) if validation else (reason, statement)
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"
         self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RowObstacle:
+    """A constraint or generated column that was removed for a load, with the statements that restore it."""
+
+    name: str
+    add: str
+    comment: str
+    generation_error: str
+    """The error that a generated column's expression raised; empty for a constraint."""
+
+
+def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, last_resort: bool) -> list[RowObstacle]:
+    """Drop the check constraints of a table and of its domains, and return them in the order of their removal.
+
+    Args:
+        table: its schema and name.
+        reason: the error with which its rows were refused.
+        last_resort: turn its generated columns into empty ordinary columns instead.
+    """
+    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else _CHECK_CONSTRAINTS)).format(
+        table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
+    )
+    return [
+        RowObstacle(name=name, add=add, comment=comment, generation_error=reason if last_resort else "")
+        for name, drop, add, comment in session.execute(query).fetchall()
+        if not try_statement(session, drop)
+    ]
+
+
+def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> tuple[str, str] | None:
+    """Restore a removed definition. If that fails, return the reason and the statement to repeat."""
+    if obstacle.generation_error:
+        return obstacle.generation_error, obstacle.add
+    session.execute("begin")
+    session.execute(set_settings)
+    reason = try_statement(session, obstacle.add)
+    session.execute("rollback" if reason else "commit")
+    validation = reason and add_not_valid(session, obstacle.add)
+    try_statement(session, obstacle.comment)
+    if validation:
+        return f"{reason} (added as NOT VALID)", validation
+    return (reason, obstacle.add) if reason else None
+
+
+def add_not_valid(session: SqlSession, statement: str) -> str:
+    """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
+    match = _ADD_CONSTRAINT.match(statement)
+    if match is None or try_statement(session, f"{statement.removesuffix(';')} NOT VALID"):
+        return ""
+    return f"{match[1]} VALIDATE CONSTRAINT {match[2]};"

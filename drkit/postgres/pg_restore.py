@@ -167,7 +167,9 @@ class StoredDump:
         Raises:
             RestoreFailed: the server or the connection failed.
         """
-        toc = self.toc.serialize(map(_mark, entries), session_setup=set_statement(NEUTRAL_SETTINGS, local=False))
+        toc = self.toc.serialize(
+            map(_with_entry_id, entries), session_setup=set_statement(NEUTRAL_SETTINGS, local=False)
+        )
         if not callable(self._content):
             (self._content / "toc.dat").write_bytes(toc)
             status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
@@ -208,7 +210,7 @@ def _drain(blocks: Iterable[bytes]) -> None:
         pass
 
 
-def _mark(entry: TocEntry) -> TocEntry:
+def _with_entry_id(entry: TocEntry) -> TocEntry:
     marker = b"drkit entry %d." % entry.id * 2  # the output of another worker may interrupt one of them
     if entry.kind == TABLE_DATA:
         return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))

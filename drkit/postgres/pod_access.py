@@ -18,7 +18,7 @@ from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import sql_session
-from drkit.postgres.connection import APPLICATION, SAFE_SETTINGS
+from drkit.postgres.connection import APPLICATION_NAME, SAFE_SETTINGS
 from drkit.postgres.database_access import CUSTOM_FORMAT
 from drkit.postgres.pg_restore import SESSION_OPTIONS, pg_restore_command
 from drkit.postgres.roles import Globals
@@ -130,7 +130,7 @@ class PodDatabase:
     pod: str
     database: str
     dump_format: str = CUSTOM_FORMAT
-    application: str = field(default=APPLICATION, kw_only=True)
+    application: str = field(default=APPLICATION_NAME, kw_only=True)
 
     @property
     def display_name(self) -> str:
@@ -223,7 +223,7 @@ class PodDatabase:
         )
 
     def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
-        """Return false: detecting a failover is up to ``drkit.restore.databases.failover_retry``."""
+        """Return false: detecting a failover is up to ``drkit.restore.databases.target_database``."""
         return False
 
     def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:

@@ -92,13 +92,13 @@ def _find_installed(program: str, extra: tuple[Path, ...]) -> Sequence[tuple[int
     by_version: dict[int, str] = {}
     for path in candidates:
         if os.access(path, os.X_OK) and path.is_file():  # is_file() raises in a directory that cannot be entered
-            version = _major_version(path)
+            version = _installed_version(path)
             if version is not None:
                 by_version.setdefault(version, str(path))
     return sorted(by_version.items())
 
 
-def _major_version(path: Path) -> int | None:
+def _installed_version(path: Path) -> int | None:
     directory = re.fullmatch(r"/usr/lib/postgresql/(\d+)/bin/[^/]+", str(path))
     if directory:  # Debian's path contains the version, which saves 0.1 s
         return int(directory[1])
@@ -112,7 +112,7 @@ def _major_version(path: Path) -> int | None:
     return int(match[1]) if match else None
 
 
-def unprivileged() -> str | None:
+def unprivileged_user() -> str | None:
     """Return the user to run PostgreSQL as if drkit is root, which PostgreSQL refuses; otherwise ``None``."""
     if os.geteuid() != 0:
         return None

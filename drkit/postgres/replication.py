@@ -193,7 +193,7 @@ class WalPrimary:
         """Return system identifier, timeline and history, through a replication connection."""
         import psycopg  # noqa: PLC0415 - slow import
 
-        parameters: dict[str, Any] = {**_CONNECTION_DEFAULTS, **self._same_host(session).parameters}
+        parameters: dict[str, Any] = {**_CONNECTION_DEFAULTS, **self._dsn_of_session(session).parameters}
         parameters |= {"password": self.dsn.password, "replication": "true", "client_encoding": "UTF8"}
         with psycopg.connect(autocommit=True, **parameters) as connection:
             ((system, timeline, *_),) = connection.execute("IDENTIFY_SYSTEM")
@@ -219,7 +219,7 @@ class WalPrimary:
             [self.slot, self.slot],
         )
 
-    def received(self, session: Connection) -> int | None:
+    def received_lsn(self, session: Connection) -> int | None:
         """Return the position that the slot's client has on disk, or None if no client is connected."""
         query = "select restart_lsn::text from pg_replication_slots where slot_name = %s and active"
         row = session.execute(query, [self.slot]).fetchone()
@@ -228,11 +228,11 @@ class WalPrimary:
     def start(self, session: Connection, program: str, *arguments: str) -> subprocess.Popen[bytes]:
         """Start ``pg_receivewal`` or ``pg_basebackup`` against the session's server."""
         path = programs.find_client(program, session.info.server_version // 10000, self.bin_dirs)
-        with libpq_environment(self._same_host(session)) as (env, descriptors):
+        with libpq_environment(self._dsn_of_session(session)) as (env, descriptors):
             argv = [path, "--no-password", "--dbname=keepalives_idle=10 keepalives_interval=5", *arguments]
             return process.spawn(argv, env=env, pass_fds=descriptors)
 
-    def _same_host(self, session: Connection) -> Dsn:
+    def _dsn_of_session(self, session: Connection) -> Dsn:
         info = session.info
         address = {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "target_session_attrs": "any"}
         return replace(self.dsn, parameters={**self.dsn.parameters, **address})

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SourceSettings = dict[str, dict[str, str]]
 """The database's settings under the key ``""``, and under each role's name those that the role overrides."""
 
-_NAMES = (
+_RECORDED_SETTINGS = (
     *("timezone", "timezone_abbreviations", "datestyle", "intervalstyle", "extra_float_digits", "bytea_output"),
     *("xmlbinary", "lc_monetary", "lc_numeric", "lc_time", "default_text_search_config", "search_path"),
 )
@@ -51,13 +51,13 @@ NEUTRAL_SETTINGS = {
 
 def read_source_settings(session: SqlSession) -> SourceSettings:
     """Return the settings that new sessions get, including custom ones such as ``app.currency``."""
-    names = ", ".join(map(quote_literal, _NAMES))
+    names = ", ".join(map(quote_literal, _RECORDED_SETTINGS))
     rows = session.execute(f"select lower(name), reset_val from pg_settings where lower(name) in ({names})")  # noqa: S608 - constants
     settings = {"": {str(name): str(value) for name, value in rows}}
     for role, assignments in session.execute(_OVERRIDES):
         for assignment in assignments:
             name, _, value = assignment.partition("=")
-            if name.lower() in _NAMES or "." in name:
+            if name.lower() in _RECORDED_SETTINGS or "." in name:
                 settings.setdefault(role, {})[name.lower()] = value
     return settings
 

@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from drkit.cluster.nodes.node import Node
-    from drkit.providers.desired_resources import DesiredNetwork, DesiredServer
-    from drkit.providers.provider import Provider, ProvisionedServer
+    from drkit.providers.provider import DesiredNetwork, DesiredServer, Provider, ProvisionedServer
 
 
 KEY_TYPE = "ssh-ed25519"

@@ -104,7 +104,7 @@ class PowerControl(Protocol):
         """Add a target to its load balancer."""
         ...
 
-    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+    def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         """Return the health of the named servers. Servers that are not targets are omitted."""
         ...
 

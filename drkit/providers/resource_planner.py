@@ -8,10 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.nodes import host_facts
+from drkit.cluster.nodes import inventory
 from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
-from drkit.providers.desired_resources import (
+from drkit.providers.hetzner import project
+from drkit.providers.provider import (
     AGENT,
     SERVER,
     DesiredFirewall,
@@ -24,7 +25,6 @@ from drkit.providers.desired_resources import (
     ServerFallback,
     SshKey,
 )
-from drkit.providers.hetzner import project
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -51,7 +51,7 @@ def server_location(raw: Raw) -> Raw:
 
 def parse_network(raw: Raw) -> DesiredNetwork:
     """Convert an API document into a desired network."""
-    from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - takes 0.3 s to import
+    from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
 
     subnets = [NetworkSubnet.from_dict(subnet) for subnet in raw.get("subnets", ())]
     return DesiredNetwork(
@@ -211,12 +211,12 @@ class _ResourcePlanner:
         ids = {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())}
         if not self._kube_nodes:  # the backup selected the servers by their configured names
             return tuple(OldServer(name, server_id) for name, server_id in ids.items())
-        node_addresses = ((str(node["name"]), frozenset(self._addresses_of(node))) for node in self._kube_nodes)
+        node_addresses = ((str(node["name"]), frozenset(self._node_addresses(node))) for node in self._kube_nodes)
         return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in node_addresses)
 
-    def _addresses_of(self, node: Raw) -> set[str]:
+    def _node_addresses(self, node: Raw) -> set[str]:
         """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""
-        own = host_facts.host_addresses(self._hosts.get(str(node["name"])) or {})
+        own = inventory.host_addresses(self._hosts.get(str(node["name"])) or {})
         return {str(address["address"]) for address in node["addresses"]} | own
 
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
@@ -224,23 +224,25 @@ class _ResourcePlanner:
 
     def _configured_nodes(self, entries: Iterable[Any], role: str) -> list[_Node]:
         names = [entry if isinstance(entry, str) else str(entry.name) for entry in entries]
-        return [_Node(name, role, self._server_of(name)) for name in names]
+        return [_Node(name, role, self._find_old_server(name)) for name in names]
 
     def _recorded_nodes(self) -> list[_Node]:
         recorded = [
             _Node(
-                str(node["name"]), SERVER if CONTROL_PLANE in node["labels"] else AGENT, self._server_of(node["name"])
+                str(node["name"]),
+                SERVER if CONTROL_PLANE in node["labels"] else AGENT,
+                self._find_old_server(node["name"]),
             )
             for node in self._kube_nodes
         ]
         return sorted(recorded, key=lambda node: node.role != SERVER)
 
-    def _server_of(self, name: str) -> Raw:
+    def _find_old_server(self, name: str) -> Raw:
         """Return the old server of a node, matched by address or else by name."""
         name = self._replaced_nodes.get(name) or name
         servers = self._recorded.get("servers", ())
         node = next((node for node in self._kube_nodes if node["name"] == name), {"name": name, "addresses": ()})
-        own = self._addresses_of(node)
+        own = self._node_addresses(node)
         by_address = (server for server in servers if own & project.resource_addresses(server))
         by_name = (server for server in servers if server["name"] == name)
         return next(by_address, None) or next(by_name, None) or {}
@@ -338,7 +340,9 @@ class _ResourcePlanner:
         """Return the replacements of the old targets. Fall back to all agents, then to all servers."""
         targets = raw.get("targets", ())
         matched = [
-            node for node in self._nodes if node.raw and any(project.target_matches(target, node.raw) for target in targets)
+            node
+            for node in self._nodes
+            if node.raw and any(project.target_matches(target, node.raw) for target in targets)
         ]
         default = [node for node in self._nodes if node.role == AGENT] or self._nodes
         return tuple(self._names[node.name] for node in matched or default)

@@ -11,8 +11,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from drkit.providers.desired_resources import DesiredResources
-    from drkit.providers.provider import DnsChange, DnsRecordSet, ProvisionedLoadBalancer, ResourceResult, TargetHealth
+    from drkit.providers.provider import (
+        DesiredResources,
+        DnsChange,
+        DnsRecordSet,
+        ProvisionedLoadBalancer,
+        ResourceResult,
+        TargetHealth,
+    )
 
 
 _MANUAL_DNS_HINT = "the provider ssh does not manage DNS: change the record by hand at your DNS provider"

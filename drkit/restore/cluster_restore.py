@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster.k3s import KUBECONFIG
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config import secrets
 from drkit.common.config.sections import Server
@@ -19,21 +19,18 @@ from drkit.restore.context import RestoreContext, parse_cluster_name, planned_da
 from drkit.restore.databases import cnpg_spec
 from drkit.restore.databases.database_actions import DatabaseRestore, PodDatabaseSteps
 from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_details import PostgresDetails
-from drkit.restore.image_pulls import report_image_pulls
+from drkit.restore.engine.step_graph import PostgresDetails
 from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
+from drkit.restore.nodes.cluster_api import AdminApi, ApiHost, report_image_pulls
 from drkit.restore.nodes.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
-from drkit.restore.objects.object_selection import SOURCE
+from drkit.restore.nodes.provision import ProvisionSteps, load_infrastructure
+from drkit.restore.nodes.server_access import TargetMachines
+from drkit.restore.objects.object_selection import MANIFESTS_SOURCE
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
-from drkit.restore.servers.infrastructure import load_infrastructure
-from drkit.restore.servers.provision import ProvisionSteps
-from drkit.restore.servers.server_access import TargetMachines
 from drkit.restore.traffic_cutover import CutoverSteps
-from drkit.restore.volumes.command_steps import CommandSteps
-from drkit.restore.volumes.volume_steps import VolumeSteps
+from drkit.restore.workload_data import CommandSteps, VolumeSteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -42,7 +39,7 @@ if TYPE_CHECKING:
     from drkit.common.config.sections import SshConfig
     from drkit.restore.engine.executor import StepCall
     from drkit.restore.engine.journal import RestoreHistory
-    from drkit.restore.servers.infrastructure import Infrastructure
+    from drkit.restore.nodes.provision import Infrastructure
 
 
 class ClusterRestore:
@@ -147,7 +144,7 @@ def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: E
 def _prefetch(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
     """Read the manifests and the server files from the vaults concurrently."""
     with ThreadPoolExecutor(1, "preflight") as pool:
-        objects = pool.submit(backup.load) if SOURCE in context.sources else None
+        objects = pool.submit(backup.load) if MANIFESTS_SOURCE in context.sources else None
         setups.old_nodes()
         if objects is not None:
             objects.result()
@@ -164,7 +161,7 @@ def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObje
             context.reporter.warn(
                 f"the restore will stop and ask you to run these commands:\n{external_etcd_hint(context, setups)}"
             )
-    if SOURCE in context.sources:
+    if MANIFESTS_SOURCE in context.sources:
         _require_compatible_cnpg_clusters(context, backup)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.cnpg import PostgresCluster
-from drkit.restore.engine.step_details import DatabaseDetails
+from drkit.restore.engine.step_graph import DatabaseDetails
 from drkit.restore.plan import cluster_plan
 
 if TYPE_CHECKING:

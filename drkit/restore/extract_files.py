@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.cluster.manifests import read_export
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state, tar
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType
 from drkit.points import archive_names, partial_manifests
-from drkit.points.archive_reader import open_checked, stream_archive
+from drkit.points.archive_reader import ArchiveSubset, list_volume_files, open_checked, stream_archive
 from drkit.points.point import SourceCopies
-from drkit.points.volume_files import ArchiveSubset, read_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -35,7 +34,7 @@ _BLOCK_BYTES = 256 * 1024
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW_FILE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _OWNER_BITS = 0o700
-_UNPACK_VOLUME = """set -e; umask 077; cd "$1"; shift
+_UNPACK_VOLUME_SCRIPT = """set -e; umask 077; cd "$1"; shift
 tar --extract --file=- --no-same-owner --no-same-permissions
 chmod -R u+rwX,go= .
 for name; do rm -- "./$name"; done
@@ -142,13 +141,13 @@ def _extract_server_files(vault: Vault, source: SourceEntry, path: Path, _: Task
 
 def _extract_volume_files(names: Sequence[str], vault: Vault, source: SourceEntry, path: Path, _: Task) -> None:
     """Unpack files, directories and symlinks, without owners and set-id bits: a pod's files are untrusted."""
-    files = read_files(vault, source, names)
+    files = list_volume_files(vault, source, names)
     types = {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}
     subset = ArchiveSubset(
         vault, source, {name: file for name, file in files.items() if stat.S_IFMT(file.mode) in types}
     )
     with _atomic_directory(path) as partial:
-        argv = ["sh", "-c", _UNPACK_VOLUME, "sh", str(partial.absolute()), *subset.link_targets]
+        argv = ["sh", "-c", _UNPACK_VOLUME_SCRIPT, "sh", str(partial.absolute()), *subset.link_targets]
         LocalNode(str(path)).pipe(argv, subset.blocks(), size=subset.size)
 
 

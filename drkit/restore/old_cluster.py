@@ -190,7 +190,7 @@ def _host_responds(endpoint: OldEndpoint) -> bool:
         return False
 
 
-def objection_to_restore(state: OldClusterState, *, may_switch_off: bool, must_be_off: bool) -> tuple[str, str] | None:
+def find_restore_blocker(state: OldClusterState, *, may_switch_off: bool, must_be_off: bool) -> tuple[str, str] | None:
     """Return a message and a hint if the restore must not replace the old cluster, otherwise None.
 
     Args:
@@ -198,7 +198,7 @@ def objection_to_restore(state: OldClusterState, *, may_switch_off: bool, must_b
         must_be_off: the old cluster has to be off before the new one starts.
     """
     running = [server.name for server in state.servers if server.exists and not server.off]
-    unmanaged = unfenceable(state.responding, state.servers)
+    unmanaged = unfenceable_endpoints(state.responding, state.servers)
     if unmanaged or (must_be_off and (state.responding or running)):
         return _describe_alive(unmanaged or state.responding, () if unmanaged else running), POWER_OFF_HINT
     if (state.responding or running) and not may_switch_off:
@@ -218,7 +218,7 @@ def _missing_evidence(state: OldClusterState) -> str:
         return ""
     unknown = [
         endpoint
-        for endpoint in unfenceable(state.inconclusive, state.servers)
+        for endpoint in unfenceable_endpoints(state.inconclusive, state.servers)
         if endpoint.node and endpoint.node not in known_to_provider
     ]
     if unknown:
@@ -228,7 +228,7 @@ def _missing_evidence(state: OldClusterState) -> str:
     return "its servers cannot be probed from here, and the target's provider or project does not know them"
 
 
-def objection_to_cutover(state: OldClusterState, fenced: Collection[str]) -> tuple[str, str] | None:
+def find_cutover_blocker(state: OldClusterState, fenced: Collection[str]) -> tuple[str, str] | None:
     """Return a message and a hint if the old cluster shows signs of life after fencing.
 
     Args:
@@ -236,13 +236,17 @@ def objection_to_cutover(state: OldClusterState, fenced: Collection[str]) -> tup
     """
     off = {server.name for server in state.servers if server.off}
     running = [server.name for server in state.servers if server.name in fenced and server.exists and not server.off]
-    responding = [endpoint for endpoint in unfenceable(state.responding, state.servers) if endpoint.node not in off]
+    responding = [
+        endpoint for endpoint in unfenceable_endpoints(state.responding, state.servers) if endpoint.node not in off
+    ]
     if responding or running:
         return _describe_alive(responding, running), POWER_OFF_HINT
     return (_describe_alive(state.serving, ()), _SERVING_HINT) if state.serving else None
 
 
-def unfenceable(candidates: Iterable[OldEndpoint], servers: Iterable[OldServerStatus]) -> tuple[OldEndpoint, ...]:
+def unfenceable_endpoints(
+    candidates: Iterable[OldEndpoint], servers: Iterable[OldServerStatus]
+) -> tuple[OldEndpoint, ...]:
     """Return the endpoints that belong to no server that the provider can power off."""
     existing = [server for server in servers if server.exists]
     names = {server.name for server in existing}
@@ -329,7 +333,7 @@ def _read_table(file: Path) -> list[list[str]]:
         return []
 
 
-def silence_is_evidence(host: str, routes: Iterable[Network], *, has_health_urls: bool) -> bool:
+def is_timeout_conclusive(host: str, routes: Iterable[Network], *, has_health_urls: bool) -> bool:
     """Return whether a host that does not answer can be considered dead.
 
     A private address needs a route to its network: the default route does not lead there. A public address may be

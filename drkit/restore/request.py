@@ -58,7 +58,7 @@ class RestoreRequest:
     strict: bool = False
 
     @property
-    def shapes_plan(self) -> bool:
+    def has_plan_options(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
         options = (self.at, self.only, self.paths, self.volumes, self.mode, self.namespaces, self.replace, self.expires)
         return self.point != LATEST or any(options)

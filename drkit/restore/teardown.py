@@ -22,9 +22,9 @@ from drkit.restore.cluster_restore import find_existing_api_host
 from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import lock_target
 from drkit.restore.nodes.cluster_api import open_api_access
-from drkit.restore.objects.rehearsal_isolation import reap_namespaces
+from drkit.restore.nodes.server_access import target_ssh_settings
+from drkit.restore.objects.isolation import reap_namespaces
 from drkit.restore.plan import cluster_plan
-from drkit.restore.servers.server_access import target_ssh_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -14,7 +14,7 @@ from drkit.common.process import DeadlineExceeded
 from drkit.providers.provider import HEALTHY, DnsRecordSet
 from drkit.restore import old_cluster
 from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_details import DnsDetails
+from drkit.restore.engine.step_graph import DnsDetails
 from drkit.restore.nodes.node_replacement import ip_family
 from drkit.restore.plan import cluster_plan
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from drkit.providers.provider import TargetHealth
     from drkit.restore.engine.executor import StepCall
-    from drkit.restore.servers.infrastructure import Infrastructure
+    from drkit.restore.nodes.provision import Infrastructure
 
 
 _HEALTHY_SECONDS = 300.0

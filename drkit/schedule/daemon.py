@@ -9,9 +9,14 @@ cron parser counts weekdays from Monday and skips or repeats runs at daylight sa
 from __future__ import annotations
 
 import logging
+import os
+import subprocess
+import sys
 import threading
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import UTC
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from apscheduler.events import EVENT_JOB_ERROR
@@ -19,9 +24,11 @@ from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.base import BaseTrigger
 
-from drkit.common import state
-from drkit.common.errors import SchedulerRuns
-from drkit.common.progress import LogLevel
+from drkit.common import process, state
+from drkit.common.config.secrets import ENVIRONMENT_FILE
+from drkit.common.errors import SchedulerLocked
+from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, LogLevel
+from drkit.schedule.job_process import GRACE_SECONDS
 from drkit.schedule.job_records import lock_name
 from drkit.schedule.job_runner import JobRunner
 from drkit.schedule.jobs import next_due_time
@@ -30,6 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from datetime import datetime
 
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Log
     from drkit.schedule.job_runner import SchedulerContext
     from drkit.schedule.jobs import CronSchedule, ScheduledJob
 
@@ -38,6 +47,16 @@ RESYNC_SECONDS = 15.0
 """The longest time until a change of the system clock is noticed."""
 _LOCK_SECONDS = 1.0
 """Longer than a status check holds the lock."""
+
+
+_ARCHIVER_RESTART_SECONDS = 5.0
+
+
+_SHUTDOWN_SECONDS = 30.0
+"""Extra time for the scheduler to exit after its jobs."""
+_ROOT_CAPABILITIES = "CAP_CHOWN CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_FOWNER CAP_KILL CAP_SETGID CAP_SETUID"
+"""Needed to read all files to back up and to run a scratch PostgreSQL as another user."""
+_K3S_DATA = "/var/lib/rancher"
 
 
 class Daemon:
@@ -125,8 +144,138 @@ class _Trigger(BaseTrigger):  # type: ignore[misc]  # APScheduler has no types
         return next_due_time(self._times, max(previous_fire_time or now, now))
 
 
-def _already_running_error(holder: str) -> SchedulerRuns:
-    return SchedulerRuns(
+def _already_running_error(holder: str) -> SchedulerLocked:
+    return SchedulerLocked(
         f"a scheduler for this cluster is already running: {holder}",
         "stop it before starting another; `drkit schedule show` shows its jobs",
     )
+
+
+@contextmanager
+def supervise_wal_archiver(config_file: Path, log: Log) -> Iterator[None]:
+    """Run ``drkit schedule archive`` for the duration of the context, and restart it whenever it exits.
+
+    The archiver is a separate process, so that it can be stopped at any moment.
+    """
+    stopping = threading.Event()
+    argv = [*process.DRKIT_ARGV, "schedule", "archive", "--config", str(config_file)]
+    env = {**os.environ, LOG_FORMAT_VARIABLE: "json" if isinstance(log, JsonLog) else "text"}
+
+    def supervise() -> None:
+        with suppress(KeyboardInterrupt):  # drkit is shutting down
+            while not stopping.is_set():
+                child = process.spawn(argv, env=env, stdout=subprocess.DEVNULL, stderr=sys.stderr.fileno())
+                while child.poll() is None and not stopping.wait(1.0):
+                    pass
+                process.stop(child, grace_period=15.0)
+                if not stopping.wait(_ARCHIVER_RESTART_SECONDS):
+                    log.emit(LogLevel.WARNING, f"the WAL archiver exited with status {child.returncode}: restarting it")
+
+    thread = threading.Thread(target=supervise, name="WAL archiver", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()
+
+
+@dataclass(frozen=True)
+class Installation:
+    """The scheduler's user, command and directories. ``writable`` is in addition to state and cache."""
+
+    user: str
+    command: Sequence[str]
+    state: Path
+    cache: Path
+    writable: Sequence[Path] = ()
+
+
+def writable_paths(config: Config) -> tuple[Path, ...]:
+    """Return the local directories that jobs write to, other than state and cache."""
+    paths = [Path(vault.url) for vault in config.vaults.values() if not vault.is_remote]
+    paths += [path for path in (config.signing_key.file, config.staging, config.metrics.textfile) if path is not None]
+    return tuple(dict.fromkeys(path if path.is_dir() else path.parent for path in paths))
+
+
+def render_unit(cluster: str, installation: Installation, *, on_servers: bool) -> str:
+    """Return the systemd unit file.
+
+    The service is sandboxed (systemd.exec(5)): it can write only drkit's directories and cannot gain privileges. It
+    shares its state directory with the same user's manual commands, so that both see the same locks.
+
+    Args:
+        on_servers: whether this machine may be a k3s server, which writes etcd snapshots locally.
+    """
+    paths = [
+        _quote(str(path)) for path in dict.fromkeys((installation.state, installation.cache, *installation.writable))
+    ]
+    paths += [f"-{_K3S_DATA}"] if on_servers else []
+    capabilities = _ROOT_CAPABILITIES if installation.user == "root" else ""
+    return f"""\
+# Generated by `drkit schedule unit` for the current user. To install it:
+#   drkit schedule unit | sudo tee /etc/systemd/system/drkit.service
+#   sudo systemctl daemon-reload && sudo systemctl enable --now drkit
+# Changes to drkit.yaml are picked up automatically.
+[Unit]
+Description=drkit: scheduled backups and verification of {_escape_value(cluster)}
+Wants=network-online.target
+After=network-online.target time-sync.target
+
+[Service]
+Type=exec
+User={_escape_value(installation.user)}
+ExecStart={" ".join(_quote(word).replace("$", "$$") for word in installation.command)}
+Environment={_quote(f"XDG_STATE_HOME={installation.state.parent}")} \
+{_quote(f"XDG_CACHE_HOME={installation.cache.parent}")}
+# Secrets for drkit.yaml as NAME=VALUE lines. Keep this file readable by root only.
+EnvironmentFile=-{ENVIRONMENT_FILE}
+# Signal only the scheduler. It interrupts its jobs, which then clean up.
+KillMode=mixed
+TimeoutStopSec={GRACE_SECONDS + _SHUTDOWN_SECONDS:.0f}
+Restart=on-failure
+RestartSec=30
+# Only usage errors are permanent. A secret may become available, and another scheduler may exit.
+RestartPreventExitStatus=2
+# Keep the scheduler running when a job is killed for running out of memory.
+OOMPolicy=continue
+
+NoNewPrivileges=yes
+CapabilityBoundingSet={capabilities}
+ProtectSystem=strict
+ProtectHome=read-only
+ReadWritePaths={" ".join(paths)}
+PrivateTmp=yes
+PrivateDevices=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+LockPersonality=yes
+RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+# Needed by the sandbox of deep verification. Older systemd releases omit them from the set above.
+SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_self seccomp
+SystemCallErrorNumber=EPERM
+UMask=0077
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def _escape_value(value: str) -> str:
+    """Neutralize line breaks and specifiers in a value."""
+    return "".join(char if char.isprintable() else " " for char in value).replace("%", "%%")
+
+
+def _quote(word: str) -> str:
+    """Quote one word according to systemd.syntax(7) and systemd.service(5)."""
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("%", "%%")
+    return escaped if escaped and not set(escaped) & set(" \t'\\\"") else f'"{escaped}"'

@@ -9,6 +9,7 @@ import json
 import os
 import selectors
 import signal
+import threading
 import time
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -16,19 +17,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.patches.apply import APPLIED, UNCHANGED
+from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common import process, progress
 from drkit.common.errors import EXIT_CODES
+from drkit.common.progress import LogLevel
 from drkit.common.text_format import printable
-from drkit.monitor.notify import job_events
-from drkit.monitor.notify.job_events import JobOutcome
+from drkit.monitor import job_events
+from drkit.monitor.job_events import JobOutcome
 from drkit.points.descriptor import OK
-from drkit.points.shrinkage import ShrinkageNotice
+from drkit.points.retention import ShrinkageNotice
 
 if TYPE_CHECKING:
     import subprocess
-    import threading
     from collections.abc import Callable, Mapping, Sequence
+
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Log
+    from drkit.monitor.job_events import JobEvent
 
 
 GRACE_SECONDS = 120.0
@@ -42,6 +47,12 @@ _OOM_SCORE = "500"
 """Makes the OOM killer prefer the job to the scheduler (proc(5), oom_score_adj)."""
 
 MAX_SUMMARY_LENGTH = 400
+
+
+_PUBLISH_TIMEOUT = 180.0
+"""Longer than the timeouts of an unreachable vault and Pushgateway."""
+_PUBLISHED_OUTCOMES = frozenset({JobOutcome.DONE, JobOutcome.FAILED, JobOutcome.TIMED_OUT})
+"""After other outcomes, either a new run starts at once or the scheduler stops."""
 
 
 @dataclass(frozen=True)
@@ -293,3 +304,49 @@ _SUMMARIZERS: dict[str, Callable[[Mapping[str, Any]], str]] = {
     job_events.DRILLS: _summarize_drills,
     job_events.REHEARSAL: _summarize_rehearsal,
 }
+
+
+def metrics_arguments(config: Config, file: Path) -> tuple[str, ...]:
+    """Return the drkit arguments that publish metrics; empty if no destination is configured."""
+    options = []
+    if config.metrics.textfile is not None:
+        options += ["--textfile", str(config.metrics.textfile)]
+    if config.metrics.push is not None:
+        options += ["--push", str(config.metrics.push)]
+    return ("metrics", *options, "--config", str(file)) if options else ()
+
+
+class MetricsPublisher:
+    """A job listener that publishes metrics. It logs only the first failure and the recovery."""
+
+    def __init__(self, command: Sequence[str], stopping: threading.Event, log: Log) -> None:
+        self._command, self._stopping, self._log = command, stopping, log
+        self._lock = threading.Lock()  # keeps older metrics from overwriting newer ones
+        self._failing = False
+
+    def __call__(self, event: JobEvent) -> None:
+        if event.outcome not in _PUBLISHED_OUTCOMES:
+            return
+        with self._lock:
+            error = self._publish()
+            if error is None:
+                return
+            if error and not self._failing:
+                self._log.emit(LogLevel.WARNING, f"metrics cannot be published, but jobs are not affected: {error}")
+            elif self._failing and not error:
+                self._log.emit(LogLevel.INFO, "metrics are published again")
+            self._failing = bool(error)
+
+    def _publish(self) -> str | None:
+        """Return the error, an empty string on success, or None if interrupted."""
+        try:
+            result = run_job_process(self._command, _PUBLISH_TIMEOUT, self._stopping, lambda _: None)
+        except OSError as error:
+            return f"drkit metrics could not be started: {error.strerror or error}"
+        if result.outcome is JobOutcome.INTERRUPTED:
+            return None
+        if result.outcome is JobOutcome.TIMED_OUT:
+            return f"drkit metrics took longer than {_PUBLISH_TIMEOUT:.0f} s"
+        if result.outcome is JobOutcome.DONE:
+            return ""
+        return result.last_message or f"drkit metrics exited with {result.status}"

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common import process, progress, state
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import SchedulerRuns
+from drkit.common.errors import SchedulerLocked
 from drkit.common.progress import LogLevel
 from drkit.common.text_format import format_duration
-from drkit.monitor.notify.job_events import JobChange, JobEvent, JobOutcome, classify_change
+from drkit.monitor.job_events import JobChange, JobEvent, JobOutcome, classify_change
 from drkit.schedule import job_process, job_records
 from drkit.schedule.job_process import has_sealed_point, is_transient_failure, reported_shrinkage, summarize_run
 from drkit.schedule.job_records import FinishedRun, lock_name
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from drkit.common.clock import Clock
     from drkit.common.progress import Log
-    from drkit.monitor.notify.job_events import JobListener
+    from drkit.monitor.job_events import JobListener
     from drkit.schedule.job_process import JobProcessResult
     from drkit.schedule.job_records import JobRecord, JobStore
     from drkit.schedule.jobs import ScheduledJob
@@ -185,8 +185,8 @@ class JobRunner:
         name = f"{lock_name(self._context.cluster)}.{self.job.name.replace('/', '.')}"
         operation = f"drkit schedule once {self.job.name}"
         try:
-            stack.enter_context(state.exclusive_lock(name, operation, _LOCK_SECONDS, SchedulerRuns, lambda _: None))
-        except SchedulerRuns:
+            stack.enter_context(state.exclusive_lock(name, operation, _LOCK_SECONDS, SchedulerLocked, lambda _: None))
+        except SchedulerLocked:
             return False
         return True
 

@@ -18,18 +18,7 @@ from cronsim import CronSim
 
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
-from drkit.monitor.notify.job_events import (
-    BACKUP,
-    CHECK,
-    DRILLS,
-    HARDEN,
-    PRUNE,
-    REAP,
-    REHEARSAL,
-    VERIFY,
-    VERIFY_DEEP,
-    WAL_LAG,
-)
+from drkit.monitor.job_events import BACKUP, CHECK, DRILLS, HARDEN, PRUNE, REAP, REHEARSAL, VERIFY, VERIFY_DEEP, WAL_LAG
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,7 +51,7 @@ class ScheduledJob:
 
     Attributes:
         name: ``backup/VAULT`` for backups, otherwise the kind.
-        kind: one of ``drkit.monitor.notify.job_events.KINDS``.
+        kind: one of ``drkit.monitor.job_events.KINDS``.
         limit: the time limit in seconds.
         arguments: the command line after ``drkit``.
         uses: the vaults, and possibly ``CLUSTER_RESOURCE``, that the job needs exclusively.

@@ -16,16 +16,20 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common import errors, host_keys, process, state
+from drkit.common.config import secrets
 from drkit.common.streams import widen_pipe
-from drkit.vault import borg_command, borg_outcome, gate
+from drkit.vault import borg_command, gate
+from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
-from drkit.vault.local_state import borg_cache_dir
+from drkit.vault.local_state import borg_cache_dir, clear_stale_locks
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
-from drkit.vault.vault import Archive, StoredArchive
+from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import VaultConfig
     from drkit.vault.borg_create import SshDelay
     from drkit.vault.vault import ArchiveInput, VaultReader
 
@@ -79,7 +83,9 @@ class BorgVault:
         self.identity = borg_command.vault_identity(repository.url)
         self._passphrase = passphrase
         self._borg = find_borg()
-        self.paths = borg_command.BorgPaths(state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file)
+        self.paths = borg_command.BorgPaths(
+            state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file
+        )
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._prepared: dict[str, ArchiveCreation] = {}
 
@@ -98,7 +104,7 @@ class BorgVault:
         if self._ssh is not None:
             self._ssh = connections.get(self.repository.url, self.repository.ssh)
 
-    def connect_ahead(self) -> None:
+    def connect_in_background(self) -> None:
         if self._ssh is not None:
             self._ssh.connect_in_background()
 
@@ -120,14 +126,14 @@ class BorgVault:
         return True
 
     def archives(self) -> tuple[Archive, ...]:
-        listed = self._json(borg_command.list_archives(self.repository))
+        listed = self._call_json(borg_command.list_archives(self.repository))
         return tuple(Archive(str(entry["name"]), str(entry["id"])) for entry in listed.get("archives", ()))
 
     def comments(self, names: Iterable[str]) -> Mapping[str, str]:
         requested = set(names)
         if not requested:
             return {}
-        listed = self._json(borg_command.list_comments(self.repository, narrowest_glob(requested)))
+        listed = self._call_json(borg_command.list_comments(self.repository, narrowest_glob(requested)))
         return {
             str(entry["name"]): str(entry.get("comment", ""))
             for entry in listed["archives"]
@@ -138,7 +144,7 @@ class BorgVault:
         """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
         if self._ssh is not None and name not in self._prepared:
             shell, delay = self._ssh.delayed_shell()
-            self._prepared[name] = self._create(name, file_name, "", shell, delay)
+            self._prepared[name] = self._start_creation(name, file_name, "", shell, delay)
             self._ssh.shell()  # returns when the shared connection is up or has failed
             delay.advance()
 
@@ -157,17 +163,17 @@ class BorgVault:
             creation.close()
             creation = None
         if creation is None:
-            creation = self._create(name, file_name, comment, None, None)
+            creation = self._start_creation(name, file_name, comment, None, None)
         try:
             transfer, stdout = creation.feed(stream, progress, self.repository.lock_wait)
-        except errors.ConnectionCut as stall:
-            raise errors.ConnectionCut(f"{self._label} {stall.message}") from stall
+        except errors.VaultConnectionLost as stall:
+            raise errors.VaultConnectionLost(f"{self._label} {stall.message}") from stall
         finally:
             creation.close()
-        if not borg_outcome.succeeded(creation.borg.returncode):
-            error = self._explain(creation.borg.returncode, creation.stderr.text())
+        if not borg_command.succeeded(creation.borg.returncode):
+            error = self._error_for(creation.borg.returncode, creation.stderr.text())
             if transfer.started and type(error) is errors.VaultUnreachable:
-                raise errors.ConnectionCut(
+                raise errors.VaultConnectionLost(
                     f"{self._label} lost the connection in mid-transfer\n{error.message}",
                     "check the network, then run it again",
                 )
@@ -178,7 +184,7 @@ class BorgVault:
             archive, transfer.size, transfer.sha256, int(result["archive"]["stats"]["deduplicated_size"])
         )
 
-    def _create(
+    def _start_creation(
         self, name: str, file_name: str, comment: str, shell: str | None, delay: SshDelay | None
     ) -> ArchiveCreation:
         argv = borg_command.create_archive(
@@ -237,10 +243,10 @@ class BorgVault:
         finally:
             process.stop(borg)
         if borg.returncode != 0:
-            error = self._explain(borg.returncode, stderr.text())
+            error = self._error_for(borg.returncode, stderr.text())
             if type(error) is errors.DrkitError:
                 # Skip the list of missing chunk ids, which would push the actual findings out of the tail.
-                lines = borg_outcome.read_log(stderr.text()).splitlines()
+                lines = borg_command.read_log(stderr.text()).splitlines()
                 findings = process.tail("\n".join(line for line in lines if not line.startswith("ID: ")))
                 raise errors.VerificationFailed(
                     f"{self._label} is damaged: borg check found errors\n{findings}",
@@ -254,7 +260,7 @@ class BorgVault:
         Raises:
             WrongKey: the passphrase or key is wrong.
         """
-        listed = self._json(borg_command.list_archives(self.repository))
+        listed = self._call_json(borg_command.list_archives(self.repository))
         return RepositoryInfo(str(listed["repository"]["id"]), str(listed["encryption"]["mode"]))
 
     def export_key(self) -> str:
@@ -276,7 +282,9 @@ class BorgVault:
         try:
             passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
             with self._environment() as (env, secret):
-                self._run(borg_command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS)
+                self._run(
+                    borg_command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS
+                )
         finally:
             os.close(pipe)
 
@@ -288,7 +296,10 @@ class BorgVault:
         """Yield Borg's environment and the file descriptor from which it reads the passphrase."""
         secret = _secret_pipe(self._passphrase)
         try:
-            yield borg_command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret), secret
+            yield (
+                borg_command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret),
+                secret,
+            )
         finally:
             os.close(secret)
 
@@ -311,21 +322,23 @@ class BorgVault:
             result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=descriptors)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
-        if not borg_outcome.succeeded(result.status):
-            raise self._explain(result.status, result.stderr)
+        if not borg_command.succeeded(result.status):
+            raise self._error_for(result.status, result.stderr)
         return result.stdout
 
-    def _json(self, arguments: Sequence[str]) -> dict[str, Any]:
+    def _call_json(self, arguments: Sequence[str]) -> dict[str, Any]:
         listed: dict[str, Any] = json.loads(self._call(arguments))
         return listed
 
-    def _explain(self, status: int, stderr: str) -> errors.DrkitError:
-        error = borg_outcome.interpret(
-            self.name, self.repository.url, status, stderr, own_disk_full=_is_full(state.state_dir())
+    def _error_for(self, status: int, stderr: str) -> errors.DrkitError:
+        error = borg_command.translate_error(
+            self.name, self.repository.url, status, stderr, local_disk_full=_is_full(state.state_dir())
         )
-        if type(error) is errors.ConnectionCut and self._ssh is not None and not process.is_stopping():
+        if type(error) is errors.VaultConnectionLost and self._ssh is not None and not process.is_stopping():
             ssh_error = self._ssh.connection_error()
-            error = borg_outcome.interpret(self.name, self.repository.url, status, ssh_error) if ssh_error else error
+            error = (
+                borg_command.translate_error(self.name, self.repository.url, status, ssh_error) if ssh_error else error
+            )
         if isinstance(error, errors.HostKeyError):
             return host_keys.host_key_error(self.name, self.repository.url, self.repository.ssh)
         return error
@@ -344,16 +357,16 @@ class _Extraction:
     def read(self, size: int) -> bytes:
         ready, _, _ = select.select([self._stdout], [], [], self._timeout)
         if not ready:
-            raise errors.ConnectionCut(f"vault {self._vault.name}: no data received for {self._timeout:.0f} s")
+            raise errors.VaultConnectionLost(f"vault {self._vault.name}: no data received for {self._timeout:.0f} s")
         self._timeout = STALL_SECONDS
         block = os.read(self._stdout.fileno(), min(size, _BLOCK))
         if not block:
             self._borg.wait(_SHORT_SECONDS)
-            if not borg_outcome.succeeded(self._borg.returncode):
-                error = self._vault._explain(self._borg.returncode, self._stderr.text())  # noqa: SLF001 - same module
-                if type(error) is errors.DrkitError and self._borg.returncode == borg_outcome.UNSPECIFIC:
+            if not borg_command.succeeded(self._borg.returncode):
+                error = self._vault._error_for(self._borg.returncode, self._stderr.text())  # noqa: SLF001 - same module
+                if type(error) is errors.DrkitError and self._borg.returncode == borg_command.GENERIC_ERROR_STATUS:
                     # A missing segment file or an I/O error has no status of its own.
-                    raise errors.VerificationFailed(error.message, borg_outcome.DAMAGE_HINT) from error
+                    raise errors.VerificationFailed(error.message, borg_command.DAMAGE_HINT) from error
                 raise error
         return block
 
@@ -381,3 +394,29 @@ def _secret_pipe(secret: str) -> int:
     with os.fdopen(write_end, "wb") as pipe:
         pipe.write(secret.encode())
     return read_end
+
+
+def repository_from_config(vault: VaultConfig, *, pruning: bool = False) -> Repository:
+    """Return a vault's connection settings. With ``pruning``, use its prune key if it has one."""
+    ssh = vault.ssh
+    if pruning and ssh.prune_key is not None:
+        ssh = ssh.model_copy(update={"key": ssh.prune_key})
+    return Repository(vault.url, ssh, vault.remote_path, vault.compression, vault.lock_wait, vault.key_file)
+
+
+def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[BorgVault]:
+    """Fetch the passphrases, start connecting in the background, and return all vaults by name.
+
+    Raises:
+        ConfigurationError: a passphrase cannot be read.
+    """
+    opened: ConfiguredVaults[BorgVault] = ConfiguredVaults()
+    for name, settings in config.vaults.items():
+        passphrase = secrets.fetch(settings.passphrase, f"vaults.{name}.passphrase")
+        opened[name] = BorgVault(name, repository_from_config(settings, pruning=pruning), passphrase)
+    connections = SshConnections()
+    for vault in opened.values():
+        vault.share_connection(connections)
+        clear_stale_locks(vault)
+        vault.connect_in_background()
+    return opened

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING
 
 from drkit.common import process
-from drkit.common.errors import ConnectionCut
+from drkit.common.errors import VaultConnectionLost
 from drkit.vault import gate
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class ArchiveCreation:
                 try:
                     report = self._control.recv(256)
                 except TimeoutError as error:
-                    raise ConnectionCut(f"made no progress for {timeout:.0f} s") from error
+                    raise VaultConnectionLost(f"made no progress for {timeout:.0f} s") from error
                 if not report:  # Borg and the gate have exited
                     break
                 timeout, started = STALL_SECONDS, True
@@ -118,6 +118,6 @@ class ArchiveCreation:
                 progress(int(count))
                 if digest:
                     stream.finish()
-                    self._control.send(gate.SEAL)
+                    self._control.send(gate.COMMIT)
                     return TransferResult(int(count), digest, started=True)
         return TransferResult(0, "", started)

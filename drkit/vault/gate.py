@@ -15,7 +15,7 @@ import socket
 import sys
 import time
 
-SEAL = b"seal"
+COMMIT = b"seal"
 """drkit's confirmation that the stream is complete."""
 REPORT_SECONDS = 0.2
 BLOCK = 1024 * 1024
@@ -61,7 +61,7 @@ def main() -> int:
             control.send(b"%d" % size)
             reported = time.monotonic()
     control.send(b"%d %s" % (size, digest.hexdigest().encode()))
-    return 0 if control.recv(16) == SEAL else 1
+    return 0 if control.recv(16) == COMMIT else 1
 
 
 if __name__ == "__main__":

@@ -37,22 +37,22 @@ def known_repositories(identity: str) -> set[str]:
     return {path.parent.name for path in borg_cache_dir(identity).glob("*/config")}
 
 
-def skip_used_nonces(own: BorgPaths, temporary: BorgPaths, repository_id: str, now: datetime) -> None:
+def skip_used_nonces(permanent: BorgPaths, temporary: BorgPaths, repository_id: str, now: datetime) -> None:
     """Move both counters beyond every value that any machine can have used, earlier rollbacks included."""
-    file = own.security / repository_id / _NONCE
+    file = permanent.security / repository_id / _NONCE
     unused = max(int(_read(file) or "0", 16), int(now.timestamp() * _NONCES_PER_SECOND))
     state.write_durably(file, f"{unused + _NONCES_PER_SECOND:016x}")
     state.write_durably(temporary.security / repository_id / _NONCE, f"{unused:016x}")
 
 
-def adopt_state(own: BorgPaths, temporary: BorgPaths, repository_id: str) -> None:
+def adopt_state(permanent: BorgPaths, temporary: BorgPaths, repository_id: str) -> None:
     """Take the state that was seen through ``temporary`` as the newest. Anything older is still refused."""
-    shutil.rmtree(own.cache / repository_id, ignore_errors=True)
-    own.cache.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(permanent.cache / repository_id, ignore_errors=True)
+    permanent.cache.mkdir(parents=True, exist_ok=True)
     if (temporary.cache / repository_id).exists():
-        shutil.move(temporary.cache / repository_id, own.cache / repository_id)
+        shutil.move(temporary.cache / repository_id, permanent.cache / repository_id)
     state.write_durably(
-        own.security / repository_id / _TIMESTAMP, _read(temporary.security / repository_id / _TIMESTAMP)
+        permanent.security / repository_id / _TIMESTAMP, _read(temporary.security / repository_id / _TIMESTAMP)
     )
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.topology import TopologySource
 from drkit.cluster.kube.client import connect

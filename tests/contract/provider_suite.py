@@ -13,8 +13,7 @@ from drkit.providers.provider import DnsRecordSet
 from drkit.providers.resource_planner import for_rehearsal
 
 if TYPE_CHECKING:
-    from drkit.providers.desired_resources import DesiredResources
-    from drkit.providers.provider import Provider
+    from drkit.providers.provider import DesiredResources, Provider
 
 
 class ProviderSuite:

@@ -13,7 +13,7 @@ import yaml
 
 from drkit.common.config.loader import load_config
 from drkit.points.signing import load_or_create_signer
-from drkit.schedule.cronjobs.kustomize import render_tree
+from drkit.schedule.kustomize import render_tree
 from tests.lab.lab_commands import kubectl
 from tests.lab.site import DRKIT
 from tests.lab.waiting import until
@@ -21,7 +21,7 @@ from tests.lab.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.schedule.cronjobs.kustomize import KustomizeTree
+    from drkit.schedule.kustomize import KustomizeTree
 
 
 Lab = dict[str, Any]

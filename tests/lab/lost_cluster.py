@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.progress import PlainReporter
-from drkit.lab import containers, docker_engine, extra_nodes
-from drkit.lab.workload import pod_images
+from drkit.lab import containers, docker_engine, running_lab
+from drkit.lab.workload import artifacts
 from tests.lab.lab_commands import kubectl, run_ssh
 from tests.lab.site import PASSPHRASE, CommandResult, Site, finish
 from tests.lab.waiting import until
@@ -75,15 +75,15 @@ class LostCluster:
         return self.kubectl("get", "deployment", "coredns", "-n", "kube-system", "-o", path).out == str(DECLARED_PERIOD)
 
     def power_cycle(self, name: str) -> None:
-        container = extra_nodes.find_member(self.engine, self.topology, name)
+        container = running_lab.find_member(self.engine, self.topology, name)
         assert container is not None
-        extra_nodes.cut_power(container)
-        extra_nodes.power_on(container)
+        running_lab.cut_power(container)
+        running_lab.power_on(container)
 
     @contextmanager
     def isolated(self, name: str) -> Iterator[None]:
         """Silently drop all packets to and from a spare machine until exit."""
-        container = extra_nodes.find_member(self.engine, self.topology, name)
+        container = running_lab.find_member(self.engine, self.topology, name)
         assert container is not None
         rules = ("PREROUTING", "-i"), ("OUTPUT", "-o")
         for chain, direction in rules:
@@ -163,8 +163,8 @@ def spare_machines(
     """
     hosts = [_create_spare(engine, topology, lab, name, workload=workload) for name in names]
     try:
-        addresses = [extra_nodes.container_address(host, topology) for host in hosts]
-        keys = [extra_nodes.wait_for_ssh(host, address) for host, address in zip(hosts, addresses, strict=True)]
+        addresses = [running_lab.container_address(host, topology) for host in hosts]
+        keys = [running_lab.wait_for_ssh(host, address) for host, address in zip(hosts, addresses, strict=True)]
         known_hosts.write_text("".join(f"{address} {key}\n" for address, key in zip(addresses, keys, strict=True)))
         yield addresses
     finally:
@@ -174,13 +174,13 @@ def spare_machines(
 
 def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: str, *, workload: bool) -> Any:
     key = Path(lab["ssh"]["key"]).with_suffix(".pub").read_text()
-    spec = extra_nodes.ExtraNode(name, uuid.uuid4().hex[:8], (key,))
-    container = extra_nodes.create_node(engine, topology, spec, PlainReporter())
-    extra_nodes.power_on(container)
+    spec = running_lab.ExtraNode(name, uuid.uuid4().hex[:8], (key,))
+    container = running_lab.create_node(engine, topology, spec, PlainReporter())
+    running_lab.power_on(container)
     container.reload()
     if not workload:
         return container
-    archive = pod_images.save_archive(sorted(pod_images.ensure_all(engine, PlainReporter()).values()))
+    archive = artifacts.save_archive(sorted(artifacts.ensure_images(engine, PlainReporter()).values()))
     subprocess.run(["docker", "exec", str(container.name), "mkdir", "-p", _IMAGES], check=True)
     subprocess.run(["docker", "cp", str(archive), f"{container.name}:{_IMAGES}/workload.tar"], check=True)
     return container
@@ -246,9 +246,9 @@ def back_up_and_destroy(lab: Lab, site: Site, engine: DockerClient) -> LostClust
     assert result.status == 0, result
     backup = wait_for_command(site.start("backup", "--json"))
     assert backup.status == 0, f"{backup.out}\n{backup.err}"
-    topology = extra_nodes.require_lab(engine, lab["name"])
+    topology = running_lab.require_lab(engine, lab["name"])
     for node in topology.nodes:
-        container = containers.get(engine, node.name)
+        container = containers.find_container(engine, node.name)
         assert container is not None
         container.remove(force=True, v=True)
     return LostCluster(lab, site, engine, topology, documents)

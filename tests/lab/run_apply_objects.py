@@ -16,7 +16,7 @@ from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.cluster.manifests import read_export
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 
 
 def _print_progress(done: int, _: int) -> None:
@@ -31,7 +31,7 @@ def main() -> None:
     details = json.loads((directory / "details.json").read_text())
     with (
         (directory / "archive").open("rb") as archive,
-        gather(read_export.read_raw_objects(archive.read, details)) as objects,
+        spool_objects(read_export.read_raw_objects(archive.read, details)) as objects,
     ):
         apply(api, objects, progress=_print_progress)
 

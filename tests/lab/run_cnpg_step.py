@@ -20,10 +20,9 @@ from drkit.points.archive_reader import stream_archive
 from drkit.points.catalog import open_descriptor, read_catalog
 from drkit.points.selection import select_newest
 from drkit.restore.databases import cnpg_recreate, load_and_verify, target_database
-from drkit.restore.databases.failover_retry import PrimaryDestination
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.staging_database import application_name
-from drkit.restore.databases.target_database import TargetDatabase
+from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.stale_objects import SECRETS
 from drkit.restore.objects import owners

@@ -23,12 +23,11 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import execute_plan
 from drkit.restore.engine.executor import StepAction, StepCall
 from drkit.restore.engine.report_output import save_report
-from drkit.restore.engine.step_details import NodeDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step, parse_plan
+from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, parse_plan
+from drkit.restore.nodes import provision
+from drkit.restore.nodes.server_access import TargetMachines
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
-from drkit.restore.servers import provision
-from drkit.restore.servers.server_access import TargetMachines
 from tests.lab.node_access import shell
 
 if TYPE_CHECKING:

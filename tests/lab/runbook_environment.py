@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, traffic_routing
-from drkit.lab.local_files import TARGET
+from drkit.lab import containers, running_lab
+from drkit.lab.generated_files import TARGET
 from drkit.lab.topology import ContainerRole
 from tests.lab.lab_commands import kubectl
 from tests.lab.lost_cluster import SPARES, request_document, spare_machines
@@ -177,13 +177,13 @@ class RunbookLab:
     def destroy_nodes(self) -> None:
         """Destroy every node with its disks."""
         for node in self.topology.nodes:
-            container = containers.get(self.engine, node.name)
+            container = containers.find_container(self.engine, node.name)
             assert container is not None
             container.remove(force=True, v=True)
 
     def dns_records(self) -> dict[str, tuple[str, ...]]:
         dns = self.engine.containers.get(self.topology.first(ContainerRole.DNS).name)
-        return {name: tuple(values) for name, values in traffic_routing.read_dns(dns).records.items()}
+        return {name: tuple(values) for name, values in running_lab.read_dns(dns).records.items()}
 
     @contextmanager
     def spare_target(self, *, jump_host: str = "") -> Iterator[dict[str, str]]:

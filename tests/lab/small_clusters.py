@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, extra_nodes
+from drkit.lab import containers, running_lab
 from tests.lab import postgres_clients
 from tests.lab.lab_commands import kubectl, run_ssh
 from tests.lab.lost_cluster import wait_for_command
@@ -120,7 +120,7 @@ class SmallCluster:
     def destroy_nodes(self) -> None:
         """Destroy every node with its disks."""
         for node in self.topology.nodes:
-            container = containers.get(self.engine, node.name)
+            container = containers.find_container(self.engine, node.name)
             assert container is not None
             container.remove(force=True, v=True)
 
@@ -193,7 +193,7 @@ def small_cluster(user: LabUser, engine: DockerClient, site: Site, *options: str
         lab = user.run("up", *options, "--json", name=name).json()
         (site.path / "passphrase").write_text(PASSPHRASE + "\n")
         cluster = SmallCluster(
-            lab, site, engine, extra_nodes.require_lab(engine, name), frozenset(node["name"] for node in lab["nodes"])
+            lab, site, engine, running_lab.require_lab(engine, name), frozenset(node["name"] for node in lab["nodes"])
         )
         if lab["database"]:
             clients = site.path / "clients"

@@ -19,9 +19,8 @@ import yaml
 from drkit.audit.audit_report import format_fix
 from drkit.audit.audit_snapshot import qualified_kind
 from drkit.audit.from_live_cluster import collect_objects
+from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
 from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
-from drkit.cluster.patches import apply
-from drkit.cluster.patches.apply import APPLIED, UNCHANGED
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.lab import cnpg
 from drkit.lab.releases import MANIFEST_VARIABLE
@@ -196,10 +195,10 @@ def test_declared_patch_is_applied_once_and_resolves_the_finding(cluster: Plane,
         )
         for finding in findings_with_patches(case)
     ]
-    assert [(result.state, result.reason) for result in apply.apply_declared_patches(cluster.api, declared)] == [
+    assert [(result.state, result.reason) for result in apply_declared_patches(cluster.api, declared)] == [
         (APPLIED, "")
     ] * len(declared)
-    assert [(result.state, result.reason) for result in apply.check_patches(cluster.api, declared)] == [
+    assert [(result.state, result.reason) for result in check_patches(cluster.api, declared)] == [
         (UNCHANGED, "")
     ] * len(declared)
     assert rule_findings(state_after_rollout(cluster, faulty, findings_with_patches(case)), case.rule) == ()
@@ -214,8 +213,8 @@ def test_guide_patches_apply_to_the_reference_cluster(cluster: Plane, tmp_path: 
     reference = snapshot(_use_readme_container_name)
     reset_objects(cluster, reference)
     declared = load_guide_patches(tmp_path)
-    assert {result.state for result in apply.apply_declared_patches(cluster.api, declared)} <= {APPLIED, UNCHANGED}
-    assert [(result.state, result.reason) for result in apply.check_patches(cluster.api, declared)] == [
+    assert {result.state for result in apply_declared_patches(cluster.api, declared)} <= {APPLIED, UNCHANGED}
+    assert [(result.state, result.reason) for result in check_patches(cluster.api, declared)] == [
         (UNCHANGED, "")
     ] * len(declared)
     patched = replace(reference, listed={**reference.listed, **list_patchable_objects(cluster)})

@@ -19,7 +19,7 @@ import pytest
 from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
@@ -28,8 +28,7 @@ from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import PendingDataDetails, StepDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
 from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
 from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
@@ -44,7 +43,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
     from drkit.restore.engine.executor import StepAction
     from drkit.restore.nodes.node_steps import NodeSetups
-    from drkit.restore.servers.server_access import TargetMachines
+    from drkit.restore.nodes.server_access import TargetMachines
     from drkit.vault.vault import Vault
     from tests.manifest_export import Exported
 

@@ -144,7 +144,10 @@ def test_preferred_replica_is_dumped_and_its_eviction_is_survived(cluster_site: 
     result = finish(running)
     assert result.status == 0, result.err
     assert "; retrying" in result.err
-    assert "public.just_written" in find_source(result.json()["point"], f"{PREFIX}shop")["details"]["fingerprint"]["tables"]
+    assert (
+        "public.just_written"
+        in find_source(result.json()["point"], f"{PREFIX}shop")["details"]["fingerprint"]["tables"]
+    )
     shop.sql("shop", "drop table just_written")
     shop.wait_until_in_sync()
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.commands.dump_formats import count_records
+from drkit.cluster.commands.presets import count_records
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.lab.packages import conda_environment, debian_mirror, debian_tree
+from drkit.lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
 from drkit.lab.ports import free_port
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from tests.command_pod import CommandPod, command_pod
@@ -83,13 +83,13 @@ def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
 def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
     options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
     if preset == "mysql":
-        use_programs(pod, conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
+        use_programs(pod, ensure_conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
         pod.run("mysqld", *options, "--initialize-insecure")
         options += ["--mysqlx=OFF", "--gtid-mode=ON", "--enforce-gtid-consistency"]
     else:
         if debian_mirror() is None:
             pytest.skip("MariaDB comes from Debian")
-        root = debian_tree("mariadb-10.11", MARIADB, "bookworm")
+        root = ensure_debian_files("mariadb-10.11", MARIADB, "bookworm")
         use_programs(pod, root / "usr")
         pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
         options.append(f"--basedir={root}/usr")
@@ -126,7 +126,7 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
 
 @pytest.mark.parametrize(("preset", "version"), [("redis", "7.4"), ("valkey", "9.0")])
 def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: str) -> None:
-    use_programs(pod, conda_environment(f"{preset}-{version}", [f"{preset}-server {version}.*"]))
+    use_programs(pod, ensure_conda_environment(f"{preset}-{version}", [f"{preset}-server {version}.*"]))
     port = str(free_port())
     pod.env |= {f"{preset.upper()}_PASSWORD": PASSWORD, "REDIS_PORT_NUMBER": port}
     cli = (f"{preset}-cli", "-p", port, "-a", PASSWORD)
@@ -176,7 +176,7 @@ def mongo_command(port: int, **command: object) -> bool:
 
 @contextmanager
 def mongo_server(pod: CommandPod, data: Path, *, replica_set: bool) -> Iterator[list[str]]:
-    use_programs(pod, conda_environment("mongodb-8.0", ["mongodb 8.0.*", "mongo-tools 100.13.*"]))
+    use_programs(pod, ensure_conda_environment("mongodb-8.0", ["mongodb 8.0.*", "mongo-tools 100.13.*"]))
     port = free_port()
     pod.env |= {
         "MONGO_INITDB_ROOT_USERNAME": "admin",
@@ -225,7 +225,7 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
 def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Path, tool: str) -> None:
     programs = {name: shutil.which(name) for name in ("sh", "cat", "rm", "mktemp", "head", "wc")}
     programs[tool] = (
-        sys.executable if tool == "python3" else f"{conda_environment('sqlite-3', ['sqlite 3.*'])}/bin/sqlite3"
+        sys.executable if tool == "python3" else f"{ensure_conda_environment('sqlite-3', ['sqlite 3.*'])}/bin/sqlite3"
     )
     for name, target in programs.items():
         (tmp_path / name).symlink_to(str(target))

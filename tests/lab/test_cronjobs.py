@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 
-from drkit.schedule.cronjobs.pods import labels
+from drkit.schedule.cronjob_objects import labels
 from tests.lab.cronjobs import (
     IMAGE,
     NAMESPACE,

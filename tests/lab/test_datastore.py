@@ -216,10 +216,10 @@ def test_snapshot_requires_a_quorum_and_waits_for_it(
             lost[0].start()
             for server in ("server-1", "server-2", "server-3"):
                 until(
-                    lambda server=server: kubectl(etcd_lab, "get", "--raw=/readyz", server=server).out == "ok",
+                    lambda server=server: kubectl(etcd_lab, "get", "--raw=/readyz", server=server).out == "ok",  # type: ignore[misc]
                     120,
                     every=1,
-                )  # type: ignore[misc]
+                )
             until(lambda: is_listening(etcd_lab["nodes"][1]["address"], 22, b"SSH-"))
     assert find_leftovers(first_server) == []
 

@@ -15,8 +15,8 @@ from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common.errors import ClusterBusy
 from drkit.drill import record
+from drkit.drill.cluster_watcher import SILENCE_SECONDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
-from drkit.drill.watch.watcher import SILENCE_SECONDS, ClusterWatcher
 from tests.lab.planes import Plane, plane
 from tests.lab.waiting import until
 

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.verify.deep_verification import restore_to_scratch
+from drkit.backup.verify_deep import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.lab.postgres import server
+from drkit.lab.postgres import run_postgres
 from drkit.postgres import programs
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.scratch.start import start_scratch_server
@@ -35,8 +35,9 @@ from tests.unit.drill.probes.standby import standby
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.backup.verify.deep_verification import ContentReport
+    from drkit.backup.verify_deep import ContentReport
     from tests.lab.site import Site
+
 
 CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
 INVOICES = "create table invoice (id serial primary key); insert into invoice select from generate_series(1, 100);"
@@ -56,7 +57,7 @@ both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 def _server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
     directory = Path(tempfile.mkdtemp(dir=parent))
     directory.chmod(0o755)
-    with server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+    with run_postgres(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
         case_server = CaseServer(postgres, directory)
         case_server.sql("create role shop login password 'shop-password'", "postgres")
         yield case_server

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.drill.scenario.scenario_files import bundled_dir
+from drkit.drill.scenario_files import bundled_dir
 from tests.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner, Lab
 from tests.lab.lab_commands import COLD_START_SECONDS
 

@@ -99,9 +99,7 @@ def test_new_machine_restores_with_only_the_bundle_and_identity(
     assert len(blank.run("points", "list", "--json", *config).json()["points"]) == 1
     blank.run("restore", "--into", "files", *config)
     assert list((blank.path / "files").iterdir())
-    assert (
-        blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
-    )
+    assert blank.run("restore", "--to", "spare", "--only", "databases", "--json", *config).json()["verified"] is True
     blank.run("keys", "open", *args, expect=14)
 
 

@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
-from drkit.drill.faults import factory, watchdog
+from drkit.drill import inject_faults
+from drkit.drill.faults import watchdog
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
-from drkit.lab import containers, extra_nodes, traffic_routing
-from drkit.lab.lab_provider import LabPower
+from drkit.lab import containers, running_lab
 from drkit.lab.containers import RUNNING
+from drkit.lab.lab_provider import LabPower
 from drkit.lab.topology import ContainerRole
 from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
@@ -52,7 +53,7 @@ def private_lab(lab_user: LabUser) -> Iterator[dict[str, Any]]:
 
 @pytest.fixture
 def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return extra_nodes.require_lab(docker_engine, private_lab["name"])
+    return running_lab.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ class LabFaultSuite(FaultSuite):
 
     @pytest.fixture
     def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
+        return lambda: inject_faults.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
 
     @pytest.fixture
     def list_leftovers(self) -> Callable[[], str]:
@@ -101,7 +102,7 @@ class TestPowerOff(LabFaultSuite):
         """Detect the fault through the Docker engine."""
 
         def is_off() -> bool:
-            container = extra_nodes.find_member(docker_engine, topology, TARGET_NODE)
+            container = running_lab.find_member(docker_engine, topology, TARGET_NODE)
             return container is not None and container.status != RUNNING
 
         return is_off
@@ -117,7 +118,7 @@ class TestDetach(LabFaultSuite):
     def has_effect(self, docker_engine: DockerClient, topology: LabTopology) -> EffectCheck:
         """Detect the fault in HAProxy's configuration."""
         balancer = docker_engine.containers.get(topology.first(ContainerRole.BALANCER).name)
-        return lambda: TARGET_NODE not in traffic_routing.read_balancer(balancer).targets
+        return lambda: TARGET_NODE not in running_lab.read_balancer(balancer).targets
 
     def test_health_checks_resume_after_the_revert(self, make_fault: FaultFactory, power: LabPower) -> None:
         fault = make_fault()
@@ -129,7 +130,7 @@ class TestDetach(LabFaultSuite):
 
 
 def test_reset_is_confirmed_only_after_a_reboot(context: FaultContext) -> None:
-    fault = factory.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), context)
+    fault = inject_faults.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), context)
     assert fault.prepare().obstacle == ""
     fault.arm(LONG)
     assert fault.confirm() == ""

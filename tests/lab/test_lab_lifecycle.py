@@ -128,7 +128,7 @@ def test_interrupted_up_removes_the_partial_lab(
 ) -> None:
     name = f"{lab_user.prefix}-interrupted"
     child = lab_user.start("up", "--agents", "0", name=name)
-    until(lambda: containers.get(docker_engine, f"drkit-lab-{name}-server-1") is not None)
+    until(lambda: containers.find_container(docker_engine, f"drkit-lab-{name}-server-1") is not None)
     child.send_signal(signal.SIGINT)
     assert wait_for_lab_command(child).status == 130
     assert count_resources(docker_engine, name) == 0
@@ -140,10 +140,10 @@ def test_killed_up_is_resumed_and_a_concurrent_up_waits(
 ) -> None:
     name = f"{lab_user.prefix}-killed"
     child = lab_user.start("up", "--agents", "0", "--datastore", "sqlite", name=name)
-    until(lambda: containers.get(docker_engine, f"drkit-lab-{name}-box") is not None)
+    until(lambda: containers.find_container(docker_engine, f"drkit-lab-{name}-box") is not None)
     child.kill()
     wait_for_lab_command(child)
-    adopted = containers.get(docker_engine, f"drkit-lab-{name}-dns")
+    adopted = containers.find_container(docker_engine, f"drkit-lab-{name}-dns")
     assert adopted is not None
 
     arguments = ("--agents", "0", "--datastore", "sqlite", "--json")

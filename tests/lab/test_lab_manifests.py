@@ -14,12 +14,13 @@ import pytest
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
-from drkit.cluster.manifests import apply_order, list_objects
+from drkit.cluster.manifests import apply_order
 from drkit.cluster.manifests.dry_run import dry_run_objects
+from drkit.cluster.manifests.export import manifest_path
 from drkit.cluster.manifests.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.common.errors import KubeRefused
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 from tests.lab import sample_objects
 from tests.lab.lab_commands import kubectl
 from tests.lab.waiting import until
@@ -116,9 +117,9 @@ def _restore(api: HttpApi, exported: Exported, files: dict[str, bytes]) -> None:
     selected = [
         (kind, obj)
         for kind, obj in exported.manifests
-        if list_objects.manifest_path(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
+        if manifest_path(kind, obj["metadata"].get("namespace", ""), obj["metadata"]["name"]) in files
     ]
-    with gather(selected) as objects:
+    with spool_objects(selected) as objects:
         apply(api, objects)
 
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers, docker_engine, haproxy_config
-from drkit.lab.container_files import ContainerFile
+from drkit.lab import containers, docker_engine, routing_config
+from drkit.lab.generated_files import ContainerFile
 from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.lab.waiting import until
 
@@ -79,17 +79,17 @@ def configure(container: Container, text: str) -> None:
 
 def is_up(container: Container) -> bool:
     """Return whether the load balancer considers the test's target healthy."""
-    script = f"echo show stat | socat - {haproxy_config.ADMIN_SOCKET} | grep ^port-{PORT},agent-1, | cut -d, -f18"
+    script = f"echo show stat | socat - {routing_config.HAPROXY_SOCKET} | grep ^port-{PORT},agent-1, | cut -d, -f18"
     return docker_engine.exec_in(container, "sh", "-c", script)[1].strip() == "UP"
 
 
 def test_health_checks_remove_and_restore_a_target_with_hetzner_timing(lab: Lab, balancer_container: Container) -> None:
     address = next(node["address"] for node in lab["nodes"] if node["name"] == "agent-1")
-    check = haproxy_config.HaproxyCheck(interval=3, timeout=1, retries=2)
-    service = haproxy_config.HaproxyService(PORT, PORT, check)
+    check = routing_config.HaproxyCheck(interval=3, timeout=1, retries=2)
+    service = routing_config.HaproxyService(PORT, PORT, check)
     ssh(lab, "agent-1", f"systemd-run --unit=lab-test python3 -m http.server {PORT}")
     try:
-        configure(balancer_container, haproxy_config.render_config([service], {"agent-1": address}))
+        configure(balancer_container, routing_config.render_haproxy_config([service], {"agent-1": address}))
         until(lambda: is_up(balancer_container))
         until(lambda: containers.is_listening(lab["load_balancer"]["address"], PORT))
         blocked_at = time.monotonic()

@@ -11,7 +11,7 @@ import pytest
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig, Target
-from drkit.lab import containers, extra_nodes, traffic_routing
+from drkit.lab import containers, running_lab
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.lab_provider import LabProvider
 from drkit.lab.topology import ContainerRole
@@ -33,8 +33,7 @@ if TYPE_CHECKING:
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.lab.topology import LabTopology
-    from drkit.providers.desired_resources import DesiredResources
-    from drkit.providers.provider import Provider, ProvisionedServer
+    from drkit.providers.provider import DesiredResources, Provider, ProvisionedServer
     from tests.lab.lab_commands import LabUser
 
 
@@ -55,7 +54,7 @@ def private_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[dict
 
 @pytest.fixture
 def topology(private_lab: dict[str, Any], docker_engine: DockerClient) -> LabTopology:
-    return extra_nodes.require_lab(docker_engine, private_lab["name"])
+    return running_lab.require_lab(docker_engine, private_lab["name"])
 
 
 @pytest.fixture
@@ -63,8 +62,8 @@ def site(private_lab: dict[str, Any], topology: LabTopology, docker_engine: Dock
     """Add a DNS record as ``lab up --workload`` does, and return its name."""
     hostname = f"shop.{private_lab['dns']['zone']}"
     dns = docker_engine.containers.get(topology.first(ContainerRole.DNS).name)
-    now = traffic_routing.read_dns(dns)
-    traffic_routing.update_dns(dns, type(now)({**now.records, hostname: [private_lab["load_balancer"]["address"]]}))
+    now = running_lab.read_dns(dns)
+    running_lab.update_dns(dns, type(now)({**now.records, hostname: [private_lab["load_balancer"]["address"]]}))
     until(lambda: resolve_name(private_lab, hostname) == private_lab["load_balancer"]["address"])
     return hostname
 
@@ -124,8 +123,8 @@ class TestLab(ProviderSuite):
         lab_provider.destroy(RESTORE)
         for node in topology.nodes:
             container = docker_engine.containers.get(node.name)
-            extra_nodes.power_on(container)
-            extra_nodes.wait_for_ssh(container, extra_nodes.container_address(container, topology))
+            running_lab.power_on(container)
+            running_lab.wait_for_ssh(container, running_lab.container_address(container, topology))
 
     @pytest.fixture
     def desired(self, private_lab: dict[str, Any]) -> DesiredResources:
@@ -157,19 +156,19 @@ def test_replaced_lab_node_is_renamed_and_destroy_restores_its_name(
     provider = LabProvider(docker_engine, private_lab["name"], RecordingReporter())
     desired = desired_resources(private_lab, lab_target(servers=[], agents=["agent-1"]), replace=True)
     before = lab_inventory(docker_engine, topology)
-    old = extra_nodes.find_member(docker_engine, topology, "agent-1")
+    old = running_lab.find_member(docker_engine, topology, "agent-1")
     assert old is not None
     try:
         server = provider.ensure_server(desired, "agent-1")
         assert server == provider.ensure_server(desired, "agent-1")
-        assert server.address != extra_nodes.container_address(old, topology)
+        assert server.address != running_lab.container_address(old, topology)
         old.reload()
         assert old.status == "exited"
         assert str(old.name).endswith(naming.retired_name("agent-1", RESTORE))
     finally:
         provider.destroy(RESTORE)
     old.reload()
-    extra_nodes.power_on(old)
+    running_lab.power_on(old)
     assert lab_inventory(docker_engine, topology) == before
 
 

@@ -14,14 +14,14 @@ import pytest
 
 from drkit.common.errors import DrkitError, UsageError
 from drkit.common.progress import PlainReporter
-from drkit.lab import extra_nodes, image_recipes, lifecycle, packages, releases
+from drkit.lab import image_recipes, lifecycle, packages, releases, running_lab
+from drkit.lab.generated_files import locate_lab_files
 from drkit.lab.image_build import ensure_base, ensure_image, ensure_layer
 from drkit.lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
 from drkit.lab.k3s import standin_build
 from drkit.lab.lab_status import collect_status
-from drkit.lab.local_files import locate_lab_files
 from drkit.lab.topology import LabSpec
-from drkit.lab.workload import pod_images, templates
+from drkit.lab.workload import artifacts
 from tests.lab.image_mirror import Mirror, serving
 from tests.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
@@ -97,10 +97,10 @@ def serve_k3s(mirror: Mirror, engine: DockerClient) -> None:
 
 def serve_operator(mirror: Mirror, engine: DockerClient) -> None:
     """Serve the operator's stand-in and its manifest under the release's names."""
-    mirror.add_image(releases.CNPG, pod_images.ensure_all(engine, REPORTER)[pod_images.CNPG])
-    operator = templates.render_operator({pod_images.CNPG: releases.CNPG.reference()})
+    mirror.add_image(releases.CNPG, artifacts.ensure_images(engine, REPORTER)[artifacts.CNPG])
+    operator = artifacts.render_operator({artifacts.CNPG: releases.CNPG.reference()})
     manifest = (
-        f"{templates.read_crds()}\n---\n{operator.replace(releases.STAND_IN_DEPLOYMENT, 'cnpg-controller-manager')}"
+        f"{artifacts.read_crds()}\n---\n{operator.replace(releases.STAND_IN_DEPLOYMENT, 'cnpg-controller-manager')}"
     )
     mirror.add_file("/cnpg.yaml", manifest.encode())
 
@@ -110,7 +110,7 @@ def serve_traefik(mirror: Mirror, engine: DockerClient) -> None:
     version = releases.TRAEFIK.tag.removeprefix("v")
 
     def write(root: Path) -> None:
-        programs = packages.from_conda_forge(f"traefik-{version}", [f"traefik =={version}"], ["traefik"])
+        programs = packages.ensure_conda_programs(f"traefik-{version}", [f"traefik =={version}"], ["traefik"])
         shutil.copy(programs["traefik"], root)
 
     base = ensure_layer(engine, ImageLayer("test-traefik", ensure_base(engine, REPORTER), version, write), REPORTER)
@@ -200,6 +200,6 @@ def test_lab_runs_and_keeps_the_releases(
     for node in lab.nodes:
         docker_engine.containers.get(node.name).remove(force=True)
     assert (
-        extra_nodes.create_node(docker_engine, lab, extra_nodes.ExtraNode("new", "new", ()), REPORTER).image
+        running_lab.create_node(docker_engine, lab, running_lab.ExtraNode("new", "new", ()), REPORTER).image
         == node_image
     )

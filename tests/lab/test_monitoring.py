@@ -11,12 +11,12 @@ import pytest
 
 from drkit.lab.k3s import standin_build
 from drkit.lab.k3s.standin_build import GoModule
-from drkit.monitor import metric_export
-from drkit.monitor.status.status_facts import EscrowFacts, JobFacts
+from drkit.monitor import prometheus
+from drkit.monitor.status_facts import EscrowFacts, JobFacts
 from tests.lab.schedulers import BACKUP, running_scheduler, simulate_downtime, stop_scheduler
 from tests.lab.test_schedule_once import NIGHTLY
 from tests.lab.waiting import until
-from tests.prometheus import prometheus, pushgateway, query_api
+from tests.prometheus import pushgateway, query_api, run_prometheus
 from tests.unit.monitor.test_metrics import parse_metrics, sample_status
 
 if TYPE_CHECKING:
@@ -122,10 +122,10 @@ def test_pushes_from_different_pods_do_not_overwrite_each_other(site: Site, smal
 
 def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> None:
     job = JobFacts("backup", "backup", failing=False, exit_code=0, succeeded="2026-03-01T12:01:00Z")
-    metric_export.push_metrics(sample_status(jobs=(job,), escrow=EscrowFacts("2026-03-01T12:00:00Z")), gateway)
+    prometheus.push_metrics(sample_status(jobs=(job,), escrow=EscrowFacts("2026-03-01T12:00:00Z")), gateway)
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     queries = {(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", ())}
-    with prometheus(tmp_path, gateway) as address:
+    with run_prometheus(tmp_path, gateway) as address:
 
         def evaluate(query: str) -> list[Any]:
             series: list[Any] = query_api(f"{address}/api/v1/query", query=query.replace("$cluster", ALL_CLUSTERS))[

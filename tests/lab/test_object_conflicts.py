@@ -9,7 +9,7 @@ import pytest
 from drkit.cluster.kube.api import Resource
 from drkit.common.errors import RestoreFailed
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 from tests.lab.planes import Plane, plane
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ SHOP = resource("v1", "namespaces", "Namespace", namespaced=False), NAMESPACE
 
 def restore_objects(cluster: Plane, *entries: tuple[Resource, Object], **options: Any) -> ApplySummary:
     """Apply these objects as a restore does."""
-    with gather(entries) as objects:
+    with spool_objects(entries) as objects:
         return apply(cluster.api, objects, **options)
 
 

@@ -11,7 +11,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.manifests import restorable
 from drkit.cluster.manifests.dry_run import dry_run_objects
 from drkit.restore.objects.apply import ObjectsRefused, apply
-from drkit.restore.objects.object_selection import gather, parse_selector, select_objects
+from drkit.restore.objects.object_selection import parse_selector, select_objects, spool_objects
 from drkit.restore.objects.object_verification import verify_objects
 from tests.lab.planes import Plane, plane
 from tests.lab.waiting import until
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from tests.manifest_export import Exported
+
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
 
@@ -197,7 +198,7 @@ def exported(old_cluster: Plane) -> Exported:
 
 @pytest.fixture(scope="module")
 def new_cluster(old_cluster: Plane, exported: Exported) -> Iterator[Plane]:
-    with plane() as cluster, gather(exported.restorable) as objects:
+    with plane() as cluster, spool_objects(exported.restorable) as objects:
         create(
             cluster, SERVICES.replace("shop", "default"), "first", spec=old_cluster.api.get(f"{SERVICES}/taken")["spec"]
         )
@@ -255,7 +256,7 @@ def test_pods_of_workloads_get_default_resources(new_cluster: Plane) -> None:
 
 
 def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, new_cluster: Plane) -> None:
-    with gather(exported.restorable) as objects:
+    with spool_objects(exported.restorable) as objects:
         apply(new_cluster.api, objects)  # as --resume does
         comparison = verify_objects(new_cluster.api, objects, exported.details)
     assert comparison.complete
@@ -276,7 +277,10 @@ def test_pod_security_is_not_lifted_for_controllers(exported: Exported, new_clus
     kind, pod = next(item for item in exported.restorable if fields.name(item[1]) == "root")
     namespace = select_objects(exported.restorable, [parse_selector("manifests/-/Namespace/shop")])
     late_pod = {**pod, "metadata": {"name": "late", "namespace": "shop"}}
-    with gather([*namespace, (kind, late_pod)]) as objects, pytest.raises(ObjectsRefused, match="violates PodSecurity"):
+    with (
+        spool_objects([*namespace, (kind, late_pod)]) as objects,
+        pytest.raises(ObjectsRefused, match="violates PodSecurity"),
+    ):
         apply(new_cluster.api, objects)
     assert {fields.name(obj) for obj in new_cluster.objects(f"{SHOP}/pods")} == {"root", "urgent"}
 
@@ -289,7 +293,7 @@ def test_bindings_in_a_living_cluster_are_never_changed(exported: Exported, new_
             obj["spec"]["claimRef"]["name"] = "other"
         return restorable.unbind_claim(obj)
 
-    with gather(exported.restorable) as objects:
+    with spool_objects(exported.restorable) as objects:
         entries = [entry for entry in objects.entries if entry.name in {"current", "photos"}]
         apply(new_cluster.api, replace(objects, entries=entries), rebind, in_use=True)
     assert new_cluster.api.get(f"{VOLUMES}/current")["spec"]["claimRef"]["name"] == "photos"

@@ -16,7 +16,7 @@ import yaml
 
 from drkit.common.config.loader import load_config
 from drkit.points import archive_names
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 from tests.lab.cluster_queries import cluster_status, get_object, is_healthy, list_objects
 from tests.lab.cronjobs import (
     IMAGE,

@@ -15,14 +15,12 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 import pytest
 
-from drkit.backup import final_backup
-from drkit.backup.continuous import archiver, base_backup, maintenance
-from drkit.backup.continuous.archiver import WalArchiver, WalSpool, archive_now
-from drkit.backup.continuous.base_backup import back_up_stream
-from drkit.backup.continuous.recovery import recover
-from drkit.backup.continuous.streams import configured_streams
+from drkit.backup import final_backup, wal_archiver, wal_maintenance
 from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.backup.sources.from_config import configured_sources
+from drkit.backup.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
+from drkit.backup.wal_recovery import recover
+from drkit.backup.wal_streams import configured_streams
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, SourceFailed, VerificationFailed
@@ -30,16 +28,15 @@ from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.lab import packages
 from drkit.lab.ports import free_port
-from drkit.lab.postgres import server
+from drkit.lab.postgres import run_postgres
 from drkit.points import signing
 from drkit.points.catalog import Catalog
-from drkit.points.wal_archive import WalArchive
-from drkit.points.wal_windows import recovery_windows, windows_for
+from drkit.points.wal_archive import WalArchive, recovery_windows, windows_for
 from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
 from drkit.restore.databases.point_in_time import PointInTimeRecovery
 from drkit.restore.request import RestoreRequest
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 from tests.contract.memory_vault import MemoryVault
 from tests.lab.site import Site, finish
 from tests.lab.waiting import until
@@ -47,9 +44,9 @@ from tests.lab.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.backup.continuous.streams import WalStream
+    from drkit.backup.wal_streams import WalStream
     from drkit.lab.postgres import LabPostgres
-    from drkit.points.wal_windows import WalRecord
+    from drkit.points.wal_archive import WalRecord
 
 
 _NOTES = "select note from public.notes order by id"
@@ -107,7 +104,11 @@ class Shop:
 
     def start_standby(self) -> LabPostgres:
         """Start a standby that receives nothing after its base backup."""
-        data, user, standby = self.home / "standby", programs.unprivileged(), replace(self.server, port=free_port())
+        data, user, standby = (
+            self.home / "standby",
+            programs.unprivileged_user(),
+            replace(self.server, port=free_port()),
+        )
         with libpq_environment(self.server.dsn("shop")) as (env, _):
             argv = [str(standby.bin_dir / "pg_basebackup"), "-D", str(data), "-c", "fast", "--no-sync"]
             assert not process.run(argv, deadline=120, env={**env, "PGPASSWORD": standby.password}, user=user).status
@@ -136,7 +137,7 @@ def shop(
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
         directory.chmod(0o755)
-        primary = stack.enter_context(server(directory))
+        primary = stack.enter_context(run_postgres(directory))
         (site.path / "from-0.dsn").write_text(primary.address("shop"))
         shop = Shop(site, primary, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
         shop.sql("create database shop", database="postgres")
@@ -290,8 +291,8 @@ def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
 
 
 def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base_backup, "BASE_INTERVAL", timedelta())
-    monkeypatch.setattr(archiver, "MERGE_BATCHES", 3)
+    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(wal_archiver, "MERGE_BATCHES", 3)
     monkeypatch.setattr(WalArchive, "days", 1)
     old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
     before, times = len(shop.records()), []
@@ -300,16 +301,16 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
             times.append(shop.write(note, switch=note == "b"))
             until(running.store_batch)
     assert len(shop.records()) < before + 5
-    assert not any(maintenance.plan_pruning(shop.archive, times[-1], (), record=True).values())
+    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], (), record=True).values())
     later = times[-1] + timedelta(days=400)
-    for vault, names in maintenance.plan_pruning(shop.archive, later, (), record=True).items():
+    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, (), record=True).items():
         shop.archive.vaults[vault].delete(names)
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
     assert len(shop.archive.vaults["databases"].archives()) == 1
     assert not shop.archive.audit(later)[1]
     assert shop.recovered(times[2]) == ["a", "b", "c"]
-    assert "behind" in maintenance.continuous_status(shop.archive, later)[0].problem
+    assert "behind" in wal_maintenance.continuous_status(shop.archive, later)[0].problem
 
 
 def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
@@ -321,7 +322,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
-        maintenance.plan_pruning(shop.archive, now, (), record=True)
+        wal_maintenance.plan_pruning(shop.archive, now, (), record=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
     comments = {
@@ -378,7 +379,7 @@ def postgresql_17(postgres: LabPostgres, lab_directory: Path, monkeypatch: pytes
 
 @pytest.mark.usefixtures("postgresql_17")
 def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base_backup, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
     shop.configure("summarize_wal", "on")
     full = back_up_stream(shop.archive, shop.stream)[1]
     shop.write("between")

@@ -15,11 +15,11 @@ import pytest
 
 from drkit.lab.image_recipes import POSTGRES
 from drkit.lab.topology import LabSpec, plan_topology
-from drkit.lab.workload import pod_images, templates
+from drkit.lab.workload import artifacts
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather, parse_selector, select_objects
+from drkit.restore.objects.isolation import rename_in_objects
+from drkit.restore.objects.object_selection import parse_selector, select_objects, spool_objects
 from drkit.restore.objects.object_verification import verify_objects
-from drkit.restore.objects.rename_namespace import rename_in_objects
 from tests.lab import sample_objects
 from tests.lab.planes import Plane, plane
 
@@ -57,7 +57,7 @@ def new_cluster() -> Iterator[Plane]:
 
 @contextmanager
 def load_objects(exported: Exported) -> Iterator[SpooledObjects]:
-    with gather(exported.restorable) as objects:
+    with spool_objects(exported.restorable) as objects:
         yield objects
 
 
@@ -130,13 +130,13 @@ def test_apply_continues_after_an_api_server_crash(exported: Exported, new_clust
 
 
 def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
-    images = dict.fromkeys((POSTGRES, pod_images.CNPG, pod_images.INGRESS, pod_images.APP), "lab/a:17")
+    images = dict.fromkeys((POSTGRES, artifacts.CNPG, artifacts.INGRESS, artifacts.APP), "lab/a:17")
     lab = plan_topology(LabSpec("x", 1, 2), IPv4Network("10.211.7.0/24"))
     with plane() as old:
         for text in (
-            templates.read_crds(),
-            templates.render_objects(lab, images, "token"),
-            templates.render_operator(images),
+            artifacts.read_crds(),
+            artifacts.render_objects(lab, images, "token"),
+            artifacts.render_operator(images),
         ):
             old.kubectl("apply", "--server-side", "-f", "-", stdin=text)
             old.kubectl("wait", "--for=condition=Established", "crd", "--all")
@@ -193,7 +193,7 @@ def test_namespace_is_restored_under_another_name(exported: Exported, new_cluste
         parse_selector(f"manifests/-/CustomResourceDefinition/{definition}"),
     ]
     renamed = rename_in_objects(select_objects(exported.restorable, selectors), {f"{PREFIX}-in": "copy"})
-    with gather(renamed) as objects:
+    with spool_objects(renamed) as objects:
         result = apply(new_cluster.api, objects)
         assert verify_objects(new_cluster.api, objects).equal
     reexported = new_cluster.export()

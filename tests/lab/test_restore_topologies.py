@@ -10,9 +10,9 @@ import pytest
 from hcloud.load_balancers import LoadBalancerTarget, LoadBalancerTargetLabelSelector
 from ruamel.yaml import YAML
 
-from drkit.lab import containers, extra_nodes, traffic_routing
-from drkit.lab.container_files import ContainerFile
+from drkit.lab import containers, running_lab
 from drkit.lab.docker_engine import LABEL
+from drkit.lab.generated_files import ContainerFile
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.topology import ContainerRole, docker_name
 from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
@@ -82,13 +82,13 @@ def find_container(cluster: SmallCluster, name: str) -> Container:
 
 
 def node_address(cluster: SmallCluster, name: str) -> str:
-    return extra_nodes.container_address(find_container(cluster, name), cluster.topology)
+    return running_lab.container_address(find_container(cluster, name), cluster.topology)
 
 
 def connect_restored(cluster: SmallCluster, name: str) -> RestoredCluster:
     """Connect through the server whose name starts with ``name``, reading the host key from its container."""
     address, hosts = node_address(cluster, name), cluster.site.path / "believed_hosts"
-    hosts.write_text(f"{address} {extra_nodes.wait_for_ssh(find_container(cluster, name), address)}\n")
+    hosts.write_text(f"{address} {running_lab.wait_for_ssh(find_container(cluster, name), address)}\n")
     return RestoredCluster(cluster, address, str(hosts))
 
 
@@ -126,7 +126,7 @@ def test_sqlite_cluster_is_restored_with_the_lab_provider(
         assert not cluster.node_names & restored.ready_nodes()
         assert restored.shell("ls", "/var/lib/rancher/k3s/server/db/state.db").status == 0
         dns = docker_engine.containers.get(cluster.topology.first(ContainerRole.DNS).name)
-        assert traffic_routing.read_dns(dns).records[name] == [cluster.lab["load_balancer"]["address"]]
+        assert running_lab.read_dns(dns).records[name] == [cluster.lab["load_balancer"]["address"]]
 
 
 def test_servers_sharing_a_postgresql_datastore_are_restored_once_it_is_empty(
@@ -229,7 +229,7 @@ def test_replace_takes_over_names_and_traffic_and_destroy_reverts_it(
                 "server",
                 "agent-1",
             )
-            backends = traffic_routing.read_balancer(
+            backends = running_lab.read_balancer(
                 docker_engine.containers.get(cluster.topology.first(ContainerRole.BALANCER).name)
             ).targets
             assert list(backends.values()) == [node_address(cluster, "agent-1")]

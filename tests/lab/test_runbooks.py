@@ -16,10 +16,10 @@ import pyrage
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit.lab import docker_engine, extra_nodes
+from drkit.lab import docker_engine, running_lab
+from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.local_files import HCLOUD_TOKEN, TARGET, locate_lab_files
-from drkit.lab.workload import pod_images
+from drkit.lab.workload import artifacts
 from tests.lab.lab_commands import COLD_START_SECONDS
 from tests.lab.lost_cluster import SPARES
 from tests.lab.runbook_environment import RunbookLab, finish
@@ -46,7 +46,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     options = ("--servers", "1", "--agents", "1", "--workload", "--json")
     lab = lab_user.run("up", *options, name=name).json()
     files = lab_user.home / "state/drkit/labs" / name
-    archive = pod_images.save_archive(sorted(pod_images.ensure_all(docker_engine, PlainReporter()).values()))
+    archive = artifacts.save_archive(sorted(artifacts.ensure_images(docker_engine, PlainReporter()).values()))
     token = (files / HCLOUD_TOKEN).read_text().strip()
     with (
         pytest.MonkeyPatch.context() as patch,
@@ -54,7 +54,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, extra_nodes.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
         runbook_lab.prepare()
         runbook_lab.write_documents(10)
         runbook_lab.backup()
@@ -261,7 +261,7 @@ def test_cluster_is_restored_through_a_jump_host(runbook_lab: RunbookLab) -> Non
     with runbook_lab.spare_target(jump_host="bastion") as addresses:
         run_runbook(runbook_lab, "private-cluster")
         until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
-        bastion = extra_nodes.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
+        bastion = running_lab.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
         assert bastion is not None
         _, ssh_log = docker_engine.exec_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
         assert "Accepted publickey for root" in ssh_log

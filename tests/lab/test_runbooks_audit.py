@@ -16,9 +16,9 @@ import pytest
 
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
-from drkit.lab import extra_nodes
+from drkit.lab import running_lab
+from drkit.lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.local_files import HCLOUD_TOKEN, locate_lab_files
 from tests.lab.lab_commands import COLD_START_SECONDS, ssh
 from tests.lab.runbook_environment import RunbookLab, finish
 from tests.lab.waiting import until
@@ -88,7 +88,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     ):
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
-        runbook_lab = RunbookLab(lab_user, lab, extra_nodes.require_lab(docker_engine, name), docker_engine, api, files)
+        runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
         runbook_lab.prepare()
         runbook_lab.backup()
         yield runbook_lab
@@ -217,7 +217,12 @@ def test_audit_of_a_point_checks_the_backed_up_certificates(runbook_lab: Runbook
     audit = result.json()
     unchecked = {rule["id"] for rule in audit["unchecked"]}
     finding_ids = {finding["id"] for finding in audit["findings"]}
-    family = {"k3s-certificate-expiring", "etcd-certificate-expiring", "authority-expiring", "ingress-certificate-expiring"}
+    family = {
+        "k3s-certificate-expiring",
+        "etcd-certificate-expiring",
+        "authority-expiring",
+        "ingress-certificate-expiring",
+    }
     assert (family & unchecked, family & finding_ids) == (set(), set())
     assert [note.split(" are ")[0] for note in audit["limitations"]] == ["kubelet and kube-proxy certificates"]
 

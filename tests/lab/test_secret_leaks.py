@@ -17,15 +17,14 @@ import pyrage
 import pytest
 from psycopg import sql
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cluster.nodes import file_archive
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 from tests import hetzner_stub
 from tests.contract.api_server import memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig

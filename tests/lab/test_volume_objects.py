@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from drkit.cluster import volume_claims
-from drkit.cluster.volume_mounts import build_mount_pod
+from drkit.cluster.volume_claims import build_mount_pod
 from drkit.restore.nodes import stale_objects
 from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 from drkit.restore.objects.object_verification import verify_objects
 from tests.lab.planes import plane
 from tests.lab.waiting import until
@@ -42,7 +42,7 @@ def test_volume_is_recorded_and_replaced_and_its_temporary_pod_is_never_restored
         for node in ("", "k3s-w1"):
             cluster.api.create("/api/v1/namespaces/shop/pods", build_mount_pod(claim, node))
         exported = cluster.export()
-    with plane() as new, gather(exported.restorable) as objects:
+    with plane() as new, spool_objects(exported.restorable) as objects:
         replaced = partial(stale_objects.without_volumes, names={"pv"})
         apply(new.api, objects, replaced)
         assert not new.objects(volume_claims.VOLUMES)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers, extra_nodes
+from drkit.lab import containers, running_lab
 from drkit.lab.k3s.standin.agent import PAUSE_IMAGE
 from tests.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.lab.lost_cluster import SPARES, LostCluster, render_config, spare_machines, wait_for_command
@@ -117,9 +117,9 @@ def lost_cluster(
     copies = [source for source in sealed["sources"] if source["kind"] == "volumes"]
     assert [copy["vault"] for copy in copies] == ["cluster", "offsite"]
     assert len({copy["details"]["digest"] for copy in copies}) == 1
-    topology = extra_nodes.require_lab(docker_engine, lab["name"])
+    topology = running_lab.require_lab(docker_engine, lab["name"])
     for node in topology.nodes:
-        container = containers.get(docker_engine, node.name)
+        container = containers.find_container(docker_engine, node.name)
         assert container is not None
         container.remove(force=True, v=True)
     shutil.rmtree(site.path / "other")
@@ -155,7 +155,7 @@ def test_volume_is_restored_and_verified_before_its_workload_resumes(lost_cluste
         (volume,) = lost_cluster.items("persistentvolumes")
         (host,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["values"]
         assert host in SPARES
-        container = extra_nodes.find_member(lost_cluster.engine, lost_cluster.topology, host)
+        container = running_lab.find_member(lost_cluster.engine, lost_cluster.topology, host)
         assert container is not None
         output = run_script(str(container.name), _READ, volume_path(volume)).split()
         assert output[:7] == ["of", "a", "user", "1234:5678", "640", "2", str((1 << 30) + 3)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, dnsmasq, traffic_routing
+from drkit.lab import containers, routing_config, running_lab
 from drkit.lab.topology import ContainerRole
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def resolve_name(lab: dict[str, Any], name: str) -> str:
     """Query the lab's DNS server over the network."""
-    return dnsmasq.resolve_ipv4(name, lab["dns"]["address"])
+    return routing_config.resolve_ipv4(name, lab["dns"]["address"])
 
 
 def fetch_page(lab: dict[str, Any], path: str = "/") -> str:
@@ -39,6 +39,6 @@ def lab_inventory(engine: DockerClient, topology: LabTopology) -> dict[str, Any]
     return {
         "containers": containers.container_states(engine, topology.spec.name),
         "volumes": sorted(volume.name for volume in volumes),
-        "targets": sorted(traffic_routing.read_balancer(haproxy).targets.values()),
-        "records": dict(traffic_routing.read_dns(dns).records),
+        "targets": sorted(running_lab.read_balancer(haproxy).targets.values()),
+        "records": dict(running_lab.read_dns(dns).records),
     }

@@ -11,16 +11,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend, ReservedAddresses
 from drkit.lab.hetzner_api.http_server import serve_api
+from drkit.lab.hetzner_api.project_state import ReservedAddresses
 from tests.contract.restore.test_traffic_cutover import TOKEN
+from tests.hetzner_memory import MemoryBackend
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.restore.servers.infrastructure import Infrastructure
+    from drkit.restore.nodes.provision import Infrastructure
 
 
 class LoopbackMachines(MemoryBackend):
@@ -71,4 +72,7 @@ def website(status: int = 200, address: str = "127.0.0.1") -> Iterator[str]:
 
 def reconfigured(infrastructure: Infrastructure, **keys: Any) -> Infrastructure:
     """Return the restore's state with top-level configuration keys replaced."""
-    return replace(infrastructure, context=replace(infrastructure.context, config=infrastructure.context.config.model_copy(update=keys)))
+    return replace(
+        infrastructure,
+        context=replace(infrastructure.context, config=infrastructure.context.config.model_copy(update=keys)),
+    )

@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from drkit.postgres.sandbox.restrictions import SeccompFilter
-from drkit.schedule import systemd_unit
+from drkit.postgres.scratch.sandbox_supervisor import SeccompFilter
+from drkit.schedule import daemon
 
 ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM
 CLONE_NEWUSER = 0x10000000
@@ -18,8 +18,8 @@ CLONE_NEWUSER = 0x10000000
 
 def _unit_filter() -> SeccompFilter:
     """Return the ``SystemCallFilter`` of drkit's unit, with groups as this machine's systemd defines them."""
-    text = systemd_unit.render_unit(
-        "shop", systemd_unit.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
+    text = daemon.render_unit(
+        "shop", daemon.Installation("drkit", ["drkit"], Path("/state"), Path("/cache")), on_servers=False
     )
     names = set(" ".join(re.findall(r"^SystemCallFilter=(.*)", text, re.MULTILINE)).split())
     while groups := {name for name in names if name.startswith("@")}:

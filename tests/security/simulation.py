@@ -6,8 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupOutcome, BackupRun
+from drkit.backup.backup_run import BackupOutcome, BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
@@ -91,7 +90,7 @@ class Simulation:
 
     def prune(self) -> None:
         """Apply retention."""
-        self.pruner().execute(carry_out=True)
+        self.pruner().execute(apply=True)
 
     def nights(self, content: Mapping[str, Any], count: int) -> list[str]:
         """Back up and prune once a day, and return the ids of the new points."""

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.engine import journal
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 from tests import old_cluster
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider

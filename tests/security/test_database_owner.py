@@ -13,7 +13,7 @@ import pytest
 from drkit.backup.datastore.external_datastores import _query_kine
 from drkit.backup.sources.dsn_databases import GlobalsSource
 from drkit.common.errors import SourceFailed
-from drkit.postgres import dump, name_locks, system_catalog
+from drkit.postgres import dump, system_catalog
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
@@ -167,7 +167,10 @@ def test_backup_runs_no_code_of_the_owner(attacker: Attacker, route: DatabaseRou
 
 def test_backup_through_a_pooler(attacker: Attacker, postgres: LabPostgres) -> None:
     """A pooler passes no start-up options on, and the session is protected all the same."""
-    with pooler(postgres.dsn(attacker.create_trapped_database(SHADOWED_BUILTINS)), by_transaction=False) as dsn, dsn.connect() as session:
+    with (
+        pooler(postgres.dsn(attacker.create_trapped_database(SHADOWED_BUILTINS)), by_transaction=False) as dsn,
+        dsn.connect() as session,
+    ):
         system_catalog.read_output_settings(session)
     assert attacker.triggered_traps() == []
 
@@ -202,7 +205,7 @@ def test_swap_springs_the_trap_without_locks(
     if postgres.major >= 18:
         pytest.skip("pg_dump 18 reads sequences by OID")
     name = attacker.create_trapped_database(SHOP)
-    monkeypatch.setattr(name_locks, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
+    monkeypatch.setattr(dump, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
     with pytest.raises(SourceFailed, match="returned 0 rows"):  # too late: the query has been planned
         _back_up(NetworkDatabase(_configured(postgres, name), None, ()), content=False)
     assert attacker.triggered_traps()
@@ -214,7 +217,7 @@ def test_relation_replaced_after_the_snapshot(
 ) -> None:
     """Names come from the snapshot but resolve to the newest object. The backup notices, and starts again."""
     name = attacker.create_trapped_database(TABLES + SHOP)
-    _interfere(monkeypatch, name_locks, "lock_names", lambda: attacker.run(name, SWAPS[swap]))
+    _interfere(monkeypatch, dump, "lock_names", lambda: attacker.run(name, SWAPS[swap]))
     with pytest.raises(dump.TablesBusy):
         _back_up(route(name), content=False)
     assert attacker.triggered_traps() == []
@@ -251,7 +254,9 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
     assert attacker.triggered_traps() == []
 
 
-def test_names_and_rows_are_only_data(attacker: Attacker, route: DatabaseRoute, postgres: LabPostgres, tmp_path: Path) -> None:
+def test_names_and_rows_are_only_data(
+    attacker: Attacker, route: DatabaseRoute, postgres: LabPostgres, tmp_path: Path
+) -> None:
     """Names are neither connection strings nor psql commands, and every route gives the same fingerprint."""
     table = quote_identifier("x\"; :ERROR %s '\n\\q\n")
     script = f"""create table {table} ({table} text); create table bare (); insert into bare default values;
@@ -292,7 +297,9 @@ def test_datastore_query_uses_builtin_operators(attacker: Attacker, postgres: La
 
 def test_commands_run_no_code_of_the_owner(attacker: Attacker, site: Site, absent_database: Callable[..., str]) -> None:
     """Check, backup, restore and the preflight against the restored database all avoid the traps."""
-    name = attacker.create_trapped_database(TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings")))
+    name = attacker.create_trapped_database(
+        TABLES + ";".join(ATTACKS[attack] for attack in ("cast", "search path", "settings"))
+    )
     site.write({"shop": name}, targets={"shop": absent_database()}, extra_yaml="proofs: content")
     site.run("backup")
     assert "dumped with" in site.run("check", "--json", expect=None).out

@@ -12,11 +12,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import ClusterConfig, HealthUrl, Server, SshConfig
 from drkit.common.errors import PreflightFailed
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.ssh_provider import SshProvider
 from drkit.restore import cluster_restore
@@ -27,6 +26,7 @@ from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.kubeconfigs import kubeconfig
 from tests.contract.node_suite import shell_host
 from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
+from tests.hetzner_memory import MemoryBackend
 from tests.security.restores import project, reconfigured, website
 from tests.unit.restore.test_resolve_spec import make_backup, reference_sources, resolve_restore
 
@@ -115,7 +115,9 @@ def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, st
     """The new cluster answers at its own addresses, and through a CDN once it has taken over the load balancer."""
     old_cluster.delete_resources(api, "servers")
     with website(address=started_restore.results["server k3s-w1"]["address"]) as url:
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead(started_restore.results)
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_old_cluster_dead(
+            started_restore.results
+        )
     with website() as cdn:
         infrastructure = reconfigured(started_restore.shared, health=[HealthUrl(url=cdn)])
         infrastructure.require_old_cluster_dead(
@@ -143,7 +145,9 @@ def test_the_new_api_is_reached_through_ssh(started_restore: Restore, tmp_path: 
         started_restore.results["server k3s-mgr"]["address"] = "127.0.0.2"
         setup = SimpleNamespace(kubeconfig=str(kubeconfig(tmp_path, f"https://127.0.0.1:{port}")))
         setups = cast("Any", SimpleNamespace(for_node=lambda *_: setup))
-        route = cluster_restore._api_host_locator(started_restore.shared.context, machines, setups, stack)(started_restore.call("labels"))
+        route = cluster_restore._api_host_locator(started_restore.shared.context, machines, setups, stack)(
+            started_restore.call("labels")
+        )
         route = replace(route, node=node)
         server = urlsplit(cluster_api.open_api_access(route, stack)[0].server)
         stack.enter_context(socket.create_connection((server.hostname, server.port or 0)))

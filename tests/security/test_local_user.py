@@ -61,7 +61,11 @@ def site(lab_directory: Path, postgres: LabPostgres) -> Site:
 
 def test_running_backup_exposes_nothing(site: Site, borg_server: BorgServer, small_database: str) -> None:
     """Process lists, the SSH socket, temporary files and state are private, even in user-created directories."""
-    site.write({"shop": small_database}, url=borg_server.url("db"), vault=f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}")
+    site.write(
+        {"shop": small_database},
+        url=borg_server.url("db"),
+        vault=f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}",
+    )
     directories = [site.path / name for name in ("tmp", "state/drkit", "cache/drkit")]
     for directory in directories[1:]:
         directory.mkdir(mode=0o755, parents=True)

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import yaml
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.sources import cnpg_databases
 from drkit.cli.checks import cluster_checks
 from drkit.cli.checks.cluster_checks import ApiPermission
@@ -26,8 +25,8 @@ from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFa
 from drkit.common.progress import PlainReporter
 from drkit.points import descriptor, signing
 from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION, suspend
-from drkit.schedule.cronjobs.kustomize import render_tree, write_tree
-from drkit.vault.configured import open_vaults
+from drkit.schedule.kustomize import render_tree, write_tree
+from drkit.vault.borg import open_vaults
 from tests.contract.api_permissions import covers
 from tests.contract.api_server import memory_api, resource
 from tests.lab.fake_pod import LocalPod
@@ -219,7 +218,9 @@ def test_claim_cannot_name_a_foreign_volume(owner: Object | None) -> None:
         volume_claims.locate_volume(key, {key: test_volume_claims.claim(*key, "pv")}, {"pv": volume})
 
 
-@pytest.mark.parametrize("forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "present", "suspend": []}])
+@pytest.mark.parametrize(
+    "forged", [{"annotations": []}, {"annotations": {}}, {"annotations": "present", "suspend": []}]
+)
 def test_forged_annotation_does_not_stop_a_restore(forged: Object) -> None:
     """A workload with a malformed annotation of drkit is suspended like any other."""
     job = {"kind": "CronJob", "metadata": {"annotations": {SUSPENDED_ANNOTATION: json.dumps(forged)}}, "spec": {}}
@@ -266,7 +267,10 @@ def test_hostile_pod_does_not_stop_other_backups(
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
     monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
-    site.write({}, extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}")
+    site.write(
+        {},
+        extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}",
+    )
     config = load_config(site.config)
     sources = cnpg_databases.cnpg_sources(config, cast("KubeClient", TwoTenants(site, program, script)))
     sealed = (

@@ -141,7 +141,9 @@ def test_escape_fails(server: Captured, outside: Path, postgres: LabPostgres, es
 def test_clients_are_sandboxed(server: Captured, outside: Path) -> None:
     """A client that a dump or the server has taken over reaches the server, but no file."""
     arguments = ["-XAt", "-h", str(server.directory), "-c", "select 42", "-c", f"\\! cat {outside}/secret"]
-    result = subprocess.run([*server.psql, *arguments, "postgres", "drkit"], capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        [*server.psql, *arguments, "postgres", "drkit"], capture_output=True, text=True, check=False
+    )
     assert result.stdout == "42\n", result.stderr
 
 
@@ -213,12 +215,16 @@ def test_dump_cannot_use_a_shared_ssh_connection(
     site.wrapper = _wrapper(host)
     login = borg_server.url("").removeprefix("ssh://").partition(":")[0]
     ssh = ["ssh", "-F", "none", "-p", str(borg_server.port), "-S", str(borg_server.directory / "control"), login]
-    attack = f"echo {_destroy_request(borg_server.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
+    attack = (
+        f"echo {_destroy_request(borg_server.storage / 'shop')} | base64 -d | {shlex.join(ssh)} borg serve >/dev/null"
+    )
     hostile = database(_hostile_table(f"copy (select where false) to program {quote_literal(f'{attack}; true')}"))
     keys = f", ssh: {{key: {borg_server.key}, known_hosts: {borg_server.known_hosts}}}"
     site.write({"shop": hostile}, url=borg_server.url("shop"), vault=keys)
     site.run("backup")
-    with subprocess.Popen([*ssh, "-MN", "-i", borg_server.key, "-o", f"UserKnownHostsFile={borg_server.known_hosts}"]) as master:
+    with subprocess.Popen(
+        [*ssh, "-MN", "-i", borg_server.key, "-o", f"UserKnownHostsFile={borg_server.known_hosts}"]
+    ) as master:
         try:
             until((borg_server.directory / "control").exists)
             site.run("verify", "--deep")
@@ -234,7 +240,8 @@ def test_dump_cannot_affect_another_database(site: Site, database: Callable[...,
     site.write({"hostile": database(_hostile_table("alter role drkit nologin")), "shop": small_database})
     site.run("backup")
     wrong = {
-        item["subject"]: item["problems"] for item in site.run("verify", "--deep", "--json", expect=13).json()["checked"]
+        item["subject"]: item["problems"]
+        for item in site.run("verify", "--deep", "--json", expect=13).json()["checked"]
     }
     assert [name for name in wrong if wrong[name]] == ["database/hostile"]
     assert wrong["database/shop"] == []

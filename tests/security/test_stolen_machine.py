@@ -48,7 +48,9 @@ def restrict_key(account: LoopbackStorageBox) -> None:
     account.authorized_keys.write_text(APPEND_ONLY + account.key.with_suffix(".pub").read_text())
 
 
-def test_append_only_key_with_sftp_access_fails_the_check(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
+def test_append_only_key_with_sftp_access_fails_the_check(
+    site: Site, account: LoopbackStorageBox, small_database: str
+) -> None:
     """After install-ssh-key, a restricted key deletes files on port 22 until the user follows the hint."""
     public = install_key(account)
     keys = account.authorized_keys
@@ -94,7 +96,9 @@ def test_keys_that_can_delete_are_reported(site: Site, account: LoopbackStorageB
     assert "prune_key is on the same machine" in result["message"]
 
 
-def test_copied_credentials_are_reported_as_shared(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
+def test_copied_credentials_are_reported_as_shared(
+    site: Site, account: LoopbackStorageBox, small_database: str
+) -> None:
     """Credentials are compared by value, and are not printed."""
     restrict_key(account)
     configure(site, account, small_database)
@@ -131,7 +135,9 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     assert "not allowed" in site.borg("list", f"{url}/cluster", expect=None).err
 
 
-def test_snapshot_survives_what_append_only_allows(site: Site, account: LoopbackStorageBox, small_database: str) -> None:
+def test_snapshot_survives_what_append_only_allows(
+    site: Site, account: LoopbackStorageBox, small_database: str
+) -> None:
     """``borg delete`` is refused, but the thief can replace the repository key; the snapshot brings it back."""
     restrict_key(account)
     configure(site, account, small_database)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 
-from drkit.schedule.cronjobs.pods import USER
+from drkit.schedule.cronjob_objects import USER
 from tests.unit.schedule.cronjobs_tree import ROOT
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")

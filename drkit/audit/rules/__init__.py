@@ -7,19 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from drkit.audit.rules import (
     backups,
-    certificate_expiry,
     control_plane,
-    disruption_budgets,
-    etcd_health,
-    exposed_secrets,
     failure_timing,
     load_balancing,
-    network_exposure,
     patch_drift,
-    pod_placement,
     postgres_availability,
-    single_replicas,
-    volume_durability,
+    redundancy,
+    security,
 )
 from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding, RuleInput
 
@@ -29,21 +23,21 @@ if TYPE_CHECKING:
 
 
 RULES: Final[tuple[AuditRule, ...]] = (
-    *control_plane.RULES,
-    *etcd_health.RULES,
-    *single_replicas.RULES,
-    *pod_placement.RULES,
+    *control_plane.SERVER_RULES,
+    *control_plane.ETCD_RULES,
+    *redundancy.REPLICA_RULES,
+    *redundancy.PLACEMENT_RULES,
     *failure_timing.RULES,
-    *disruption_budgets.RULES,
+    *redundancy.BUDGET_RULES,
     *patch_drift.RULES,
     *load_balancing.RULES,
     *postgres_availability.RULES,
     *postgres_availability.SYNCHRONOUS_RULES,
-    *volume_durability.RULES,
-    *network_exposure.RULES,
-    *certificate_expiry.RULES,
-    *exposed_secrets.RULES,
-    *backups.RULES,
+    *backups.VOLUME_RULES,
+    *security.NETWORK_RULES,
+    *security.CERTIFICATE_RULES,
+    *security.SECRET_RULES,
+    *backups.BACKUP_RULES,
 )
 
 

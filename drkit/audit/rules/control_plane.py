@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.audit.audit_snapshot import DATASTORE, PROVIDER, is_etcd_member, is_server
+from drkit.audit import outage_model
+from drkit.audit.audit_snapshot import DATASTORE, ETCD, PROVIDER, is_etcd_member, is_server
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
@@ -17,7 +18,7 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
-from drkit.audit.settings.kubernetes_timing import read_server_version
+from drkit.audit.settings.kubernetes_timing import read_k3s_args, read_server_version
 from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
@@ -26,12 +27,28 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
 
 
-_RUNBOOK: Final = runbook_path("control-plane")
+_SERVER_RUNBOOK: Final = runbook_path("control-plane")
 _MIN_HA_SERVERS: Final = 3
 _MAX_KUBELET_SKEW: Final = 3
 """How many minor versions a kubelet may be behind the API server (kubernetes.io/releases/version-skew-policy)."""
 _ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 _TOKEN_PLACEHOLDER: Final = "<content of /var/lib/rancher/k3s/server/token>"  # noqa: S105 - not a secret
+
+
+_ETCD_RUNBOOK: Final = runbook_path("etcd")
+_QUOTA_WARNING_RATIO: Final = 0.75
+_MIN_IN_USE_RATIO: Final = 0.5
+_MIN_DEFRAGMENT_BYTES: Final = 100 * 1024 * 1024
+"""Defragmentation blocks a member, which is not worth it for a smaller database."""
+_MIB: Final = 1024 * 1024
+_SUGGESTED_QUOTA_BYTES: Final = 4096 * _MIB
+_ETCD_TLS: Final = "/var/lib/rancher/k3s/server/tls/etcd"
+_DEFRAGMENT: Final = shell_command(
+    *("etcdctl", "--endpoints", "https://127.0.0.1:2379", "--cacert", f"{_ETCD_TLS}/server-ca.crt"),
+    *("--cert", f"{_ETCD_TLS}/client.crt", "--key", f"{_ETCD_TLS}/client.key", "defrag"),
+)
+_MULTICLOUD_OPTIONS: Final = ("vpn-auth", "vpn-auth-file", "flannel-external-ip")
+"""k3s options for nodes that communicate over the internet (docs.k3s.io: distributed hybrid)."""
 
 
 def _join_config(context: RuleInput) -> dict[str, str]:
@@ -221,17 +238,74 @@ def _check_version_skew(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-RULES: Final = (
-    AuditRule("one-server", HIGH, "There is one control-plane server", _RUNBOOK, _check_single_server),
-    AuditRule("etcd-even-members", HIGH, "etcd has an even number of members", _RUNBOOK, _check_even_members),
+SERVER_RULES: Final = (
+    AuditRule("one-server", HIGH, "There is one control-plane server", _SERVER_RUNBOOK, _check_single_server),
+    AuditRule("etcd-even-members", HIGH, "etcd has an even number of members", _SERVER_RUNBOOK, _check_even_members),
     AuditRule(
-        "etcd-without-margin", CRITICAL, "One more failure loses the etcd quorum", _RUNBOOK, _check_quorum_margin
+        "etcd-without-margin", CRITICAL, "One more failure loses the etcd quorum", _SERVER_RUNBOOK, _check_quorum_margin
     ),
-    AuditRule("node-not-ready", HIGH, "A node is not ready", _RUNBOOK, _check_node_readiness),
-    AuditRule("servers-in-one-place", LOW, "All servers are in one location", _RUNBOOK, _check_single_location),
+    AuditRule("node-not-ready", HIGH, "A node is not ready", _SERVER_RUNBOOK, _check_node_readiness),
+    AuditRule("servers-in-one-place", LOW, "All servers are in one location", _SERVER_RUNBOOK, _check_single_location),
     AuditRule(
-        "servers-may-share-a-host", MEDIUM, "Servers may share a host", _RUNBOOK, _check_shared_host, (PROVIDER,)
+        "servers-may-share-a-host", MEDIUM, "Servers may share a host", _SERVER_RUNBOOK, _check_shared_host, (PROVIDER,)
     ),
-    AuditRule("sqlite", MEDIUM, "The datastore is SQLite", _RUNBOOK, _check_sqlite, (DATASTORE,)),
-    AuditRule("version-skew", HIGH, "k3s versions are too far apart", _RUNBOOK, _check_version_skew),
+    AuditRule("sqlite", MEDIUM, "The datastore is SQLite", _SERVER_RUNBOOK, _check_sqlite, (DATASTORE,)),
+    AuditRule("version-skew", HIGH, "k3s versions are too far apart", _SERVER_RUNBOOK, _check_version_skew),
+)
+
+
+def _check_quota(context: RuleInput) -> Iterator[Finding]:
+    for member in context.snapshot.etcd:
+        if member.quota and member.size >= _QUOTA_WARNING_RATIO * member.quota:
+            yield Finding(
+                f"etcd of {member.node}",
+                f"{member.size // _MIB} of {member.quota // _MIB} MiB used: at the quota, etcd rejects all writes",
+                Fix(
+                    "find what fills it, then defragment one member at a time; a larger quota only buys time",
+                    {"etcd-arg": [f"quota-backend-bytes={max(_SUGGESTED_QUOTA_BYTES, 2 * member.quota)}"]},
+                    "k3s",
+                ),
+                lasting=True,
+            )
+
+
+def _check_fragmentation(context: RuleInput) -> Iterator[Finding]:
+    for member in context.snapshot.etcd:
+        if member.size >= _MIN_DEFRAGMENT_BYTES and 0 < member.in_use < _MIN_IN_USE_RATIO * member.size:
+            yield Finding(
+                f"etcd of {member.node}",
+                f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use: the rest inflates snapshots",
+                Fix(f"defragment on {member.node}; do one member at a time, the leader last", commands=(_DEFRAGMENT,)),
+            )
+
+
+def _check_member_distance(context: RuleInput) -> Iterator[Finding]:
+    members = {fields.name(node) for node in context.snapshot.objects("nodes") if is_etcd_member(node)}
+    k3s_args = read_k3s_args(context.snapshot)
+    public = sorted(
+        name
+        for name in members
+        if any(arg.partition("=")[0].lstrip("-") in _MULTICLOUD_OPTIONS for arg in k3s_args.get(name, ()))
+    )
+    zones = {
+        fields.text(server, "location", "network_zone") or fields.text(server, "datacenter", "location", "network_zone")
+        for server in context.snapshot.hetzner_resources("servers")
+        if fields.text(server, "name") in members
+    } - {""}
+    if len(members) > 1 and (public or len(zones) > 1):
+        route = f"across {', '.join(sorted(zones))}" if len(zones) > 1 else f"over the internet ({', '.join(public)})"
+        yield Finding(
+            "etcd",
+            f"members communicate {route}: high latency causes repeated leader elections",
+            Fix("keep all members in one network zone, and run only agents elsewhere"),
+            seconds=outage_model.etcd_election_time(context.settings).high,
+        )
+
+
+ETCD_RULES: Final = (
+    AuditRule("etcd-near-quota", HIGH, "etcd's database is near its quota", _ETCD_RUNBOOK, _check_quota, (ETCD,)),
+    AuditRule("etcd-fragmented", LOW, "etcd's database is fragmented", _ETCD_RUNBOOK, _check_fragmentation, (ETCD,)),
+    AuditRule(
+        "etcd-across-clouds", MEDIUM, "etcd's members are far from each other", _ETCD_RUNBOOK, _check_member_distance
+    ),
 )

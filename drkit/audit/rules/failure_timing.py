@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.audit import step_durations
+from drkit.audit import outage_model
 from drkit.audit.rules.rule import (
     CNPG_API_VERSION,
     HIGH,
@@ -45,7 +45,7 @@ def _workloads_with_settings(context: RuleInput, *kinds: str) -> Iterator[tuple[
 def _check_long_grace_period(context: RuleInput) -> Iterator[Finding]:
     loss = context.settings.loss
     if loss.grace.value > SLOW_GRACE:
-        detection = step_durations.node_timeout(loss)
+        detection = outage_model.node_timeout(loss)
         yield Finding(
             "kube-controller-manager",
             f"a lost node is detected after {detection.low:.0f} to {detection.high:.0f} s ({loss.grace.origin})",
@@ -153,7 +153,7 @@ def _check_slow_readiness(context: RuleInput) -> Iterator[Finding]:
     for workload, timing in _workloads_with_settings(context):
         if (
             timing.readiness is not None
-            and (high := step_durations.probe_failure_time(timing.readiness).high) > _SLOW_READINESS
+            and (high := outage_model.probe_failure_time(timing.readiness).high) > _SLOW_READINESS
         ):
             yield Finding(
                 str(workload),
@@ -170,8 +170,8 @@ def _check_liveness_before_readiness(context: RuleInput) -> Iterator[Finding]:
     for workload, timing in _workloads_with_settings(context):
         if timing.readiness is None or timing.liveness is None:
             continue
-        ready = step_durations.probe_failure_time(timing.readiness)
-        alive = step_durations.probe_failure_time(timing.liveness)
+        ready = outage_model.probe_failure_time(timing.readiness)
+        alive = outage_model.probe_failure_time(timing.liveness)
         if alive.high < ready.high:
             yield Finding(
                 str(workload),
@@ -181,7 +181,7 @@ def _check_liveness_before_readiness(context: RuleInput) -> Iterator[Finding]:
                     "make the liveness probe fail later than the readiness probe",
                     _probe_timing_patch(workload, "livenessProbe", 10, 3),
                 ),
-                seconds=step_durations.pod_ready_time(timing).high,
+                seconds=outage_model.pod_ready_time(timing).high,
             )
 
 

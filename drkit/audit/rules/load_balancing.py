@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.audit import step_durations
+from drkit.audit import outage_model
 from drkit.audit.audit_snapshot import BALANCER, PROVIDER, is_server
 from drkit.audit.rules.rule import (
     CRITICAL,
@@ -53,11 +53,9 @@ def _ingress_checks(context: RuleInput) -> dict[str, list[HealthCheckTiming]]:
 
 def _check_slow_detection(context: RuleInput) -> Iterator[Finding]:
     for name, checks in _checks_by_balancer(context).items():
-        slow = [
-            check for check in checks if step_durations.unresponsive_target_time(check).high > _MAX_DETECTION_SECONDS
-        ]
+        slow = [check for check in checks if outage_model.unresponsive_target_time(check).high > _MAX_DETECTION_SECONDS]
         if slow:
-            worst = max(step_durations.unresponsive_target_time(check).high for check in slow)
+            worst = max(outage_model.unresponsive_target_time(check).high for check in slow)
             options = ("--health-check-interval", "3s", "--health-check-timeout", "1s", "--health-check-retries", 3)
             commands = tuple(_update_service_command(name, check.port, *options) for check in slow)
             yield Finding(

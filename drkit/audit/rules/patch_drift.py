@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Final
 
 from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
+from drkit.cluster.declared_patches import CONFLICT, REFUSED, select_drifted
 from drkit.cluster.manifests.object_diff import ADDED
-from drkit.cluster.patches.apply import CONFLICT, REFUSED, select_drifted
 from drkit.common.text_format import join_truncated
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.cluster.patches.apply import PatchResult
+    from drkit.cluster.declared_patches import PatchResult
 
 
 _RUNBOOK: Final = runbook_path("patches")

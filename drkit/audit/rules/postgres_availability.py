@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.audit import failure_paths, step_durations
+from drkit.audit import failure_paths, outage_model
 from drkit.audit.audit_snapshot import BACKUPS, REPLICATION
 from drkit.audit.outage_model import NODE_DOWN, FailureCase, ProbeTarget
 from drkit.audit.predict import FAILURE_SECONDS, predict_outage
@@ -23,11 +23,7 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
-from drkit.audit.settings.postgres_timing import (
-    find_operator_deployment,
-    instance_pods,
-    read_operator_version,
-)
+from drkit.audit.settings.postgres_timing import find_operator_deployment, instance_pods, read_operator_version
 from drkit.audit.settings.timing_model import apply_overrides
 from drkit.cluster.cnpg import synchronous_mode
 from drkit.cluster.kube import fields
@@ -319,7 +315,7 @@ def _check_writes_stall(context: RuleInput) -> Iterator[Finding]:
     settings = _with_real_operator(context.settings)
     if settings.loss.grace.value <= SLOW_GRACE:
         return
-    stall = step_durations.node_timeout(settings.loss) + step_durations.STANDBY_REMOVED + step_durations.BACKLOG
+    stall = outage_model.node_timeout(settings.loss) + outage_model.STANDBY_REMOVED + outage_model.BACKLOG
     for database in settings.databases:
         lost = _most_on_one_node(database)
         survives = lost < database.instances and not failure_paths.commits_block(database, lost)
@@ -382,5 +378,7 @@ def _describe_outages(settings: TimingSettings, database: DatabaseTiming) -> str
 
 SYNCHRONOUS_RULES: Final = (
     AuditRule("postgres-writes-block", MEDIUM, "The loss of a replica stops writes", _RUNBOOK, _check_writes_block),
-    AuditRule("postgres-writes-stall", MEDIUM, "Commits wait until a node counts as lost", _RUNBOOK, _check_writes_stall),
+    AuditRule(
+        "postgres-writes-stall", MEDIUM, "Commits wait until a node counts as lost", _RUNBOOK, _check_writes_stall
+    ),
 )

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.audit import step_durations
+from drkit.audit import outage_model
 from drkit.audit.audit_snapshot import is_server, pod_nodes
 from drkit.audit.settings.kubernetes_timing import DEFAULT_EVICTION, WORKLOAD_KINDS, desired_replicas, is_ingress
 from drkit.cluster.cnpg import POOLER_LABEL
@@ -229,15 +229,15 @@ def replacement_seconds(context: RuleInput, workload: WorkloadObject) -> float |
     timing = _find_settings(context, workload)
     if timing is None or timing.kind != "Deployment" or timing.eviction.value == float("inf"):
         return None
-    return step_durations.pod_replacement_time(
-        step_durations.node_timeout(context.settings.loss), timing.eviction.value, step_durations.pod_ready_time(timing)
+    return outage_model.pod_replacement_time(
+        outage_model.node_timeout(context.settings.loss), timing.eviction.value, outage_model.pod_ready_time(timing)
     ).high
 
 
 def startup_seconds(context: RuleInput, workload: WorkloadObject) -> float | None:
     """Return the longest time until a new pod is ready, assuming that it can be scheduled."""
     timing = _find_settings(context, workload)
-    return step_durations.pod_ready_time(timing).high if timing else None
+    return outage_model.pod_ready_time(timing).high if timing else None
 
 
 def _find_settings(context: RuleInput, workload: WorkloadObject) -> WorkloadTiming | None:
@@ -249,6 +249,6 @@ def _find_settings(context: RuleInput, workload: WorkloadObject) -> WorkloadTimi
 
 def pooler_replacement_seconds(context: RuleInput) -> float:
     """Return the longest time until a pooler pod on a lost node is replaced, with the default toleration."""
-    return step_durations.pod_replacement_time(
-        step_durations.node_timeout(context.settings.loss), DEFAULT_EVICTION.value, step_durations.POD_START
+    return outage_model.pod_replacement_time(
+        outage_model.node_timeout(context.settings.loss), DEFAULT_EVICTION.value, outage_model.POD_START
     ).high

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from drkit.audit.audit_snapshot import is_etcd_member, is_server
-from drkit.audit.settings import balancer_timing, dependencies, postgres_timing
+from drkit.audit.settings import postgres_timing, request_routing
 from drkit.audit.settings.kubernetes_timing import (
     ETCD_ELECTION_TIMEOUT,
     read_default_eviction,
@@ -40,14 +40,14 @@ def read_settings(snapshot: AuditSnapshot, checks: Sequence[HealthCheckTiming] =
         etcd=sum(map(is_etcd_member, node_objects)),
         loss=read_node_loss(node_objects, k3s_args),
         election=ETCD_ELECTION_TIMEOUT,
-        checks=(*balancer_timing.read_health_checks(snapshot), *checks),
-        workloads=dependencies.with_database_dependencies(
+        checks=(*request_routing.read_health_checks(snapshot), *checks),
+        workloads=request_routing.with_database_dependencies(
             snapshot, read_workloads(snapshot, read_default_eviction(k3s_args))
         ),
-        routes=dependencies.read_routes(snapshot),
+        routes=request_routing.read_routes(snapshot),
         databases=postgres_timing.read_databases(snapshot),
         poolers=postgres_timing.read_poolers(snapshot),
         operator=postgres_timing.read_operator(snapshot, read_default_eviction(k3s_args)),
-        dns_ttl=balancer_timing.read_dns_ttl(snapshot),
+        dns_ttl=request_routing.read_dns_ttl(snapshot),
         addresses=read_node_addresses(node_objects),
     )

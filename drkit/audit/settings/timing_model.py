@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-KEYS: Final[Mapping[str, tuple[str, str]]] = {
+OVERRIDE_KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "node.grace": ("NodeLoss", "grace"),
     "node.heartbeat": ("NodeLoss", "heartbeat"),
     "node.period": ("NodeLoss", "period"),
@@ -277,8 +277,10 @@ def parse_overrides(overrides: str) -> dict[str, TimingValue]:
         value = try_parse_duration(text)
         if not equals or value is None:
             raise UsageError(f"--what-if: cannot parse {pair!r}", "example: lb.interval=3s,node.grace=16s")
-        if key not in KEYS:
-            raise UsageError(f"--what-if: unknown setting {key!r}", f"valid settings: {', '.join(sorted(KEYS))}")
+        if key not in OVERRIDE_KEYS:
+            raise UsageError(
+                f"--what-if: unknown setting {key!r}", f"valid settings: {', '.join(sorted(OVERRIDE_KEYS))}"
+            )
         parsed[key] = TimingValue(value, f"--what-if {key}={text}")
     return parsed
 
@@ -291,7 +293,7 @@ def apply_overrides(settings: TimingSettings, overrides: str) -> TimingSettings:
     """
     changed = settings
     for key, setting in parse_overrides(overrides).items():
-        before, changed = changed, _override(changed, *KEYS[key], setting)
+        before, changed = changed, _override(changed, *OVERRIDE_KEYS[key], setting)
         if before == changed:
             raise UsageError(f"--what-if: this cluster has no {key}", "remove this override")
     return replace(_validate_node_loss(changed), checks=tuple(map(_validate_health_check, changed.checks)))

@@ -306,7 +306,7 @@ def _parse_leaf(page: bytes, count: int) -> list[tuple[int, int, int, int]] | No
         return None
     elements = []
     offset = _PAGE.size
-    for flags, position, key, value in _LEAF_ELEMENT.iter_unpack(page[_PAGE.size:end]):
+    for flags, position, key, value in _LEAF_ELEMENT.iter_unpack(page[_PAGE.size : end]):
         start = offset + position
         mid = start + key
         stop = mid + value

@@ -127,7 +127,12 @@ def build_manifest(material: KeyMaterial, created: str, version: str, recipients
         "vaults": [asdict(vault) for vault in material.vaults],
         "public_keys": list(material.public_keys),
         "items": [
-            {"name": item.name, "description": item.description, "file": item.file, "fingerprint": hashes.get(item.name, "")}
+            {
+                "name": item.name,
+                "description": item.description,
+                "file": item.file,
+                "fingerprint": hashes.get(item.name, ""),
+            }
             for item in material.items
         ],
         "missing": [asdict(item) for item in material.missing],

@@ -29,7 +29,7 @@ from drkit.points.archive_names import sealed_point_ids, slug
 from drkit.points.archive_reader import open_checked
 from drkit.points.point import SourceCopies
 from drkit.points.signing import load_verifier
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -92,7 +92,9 @@ def collect_key_material(config: Config, config_text: str) -> KeyMaterial:
     """
     vaults = open_vaults(config)
     collector = _Collector(config)
-    escrowed_vaults = [collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()]
+    escrowed_vaults = [
+        collector.add_vault(str(name), vault, vaults[str(name)]) for name, vault in config.vaults.items()
+    ]
     for reference in find_secret_references(config):
         collector.add_reference(reference)
     public_keys = collector.add_signing_key()
@@ -128,7 +130,7 @@ def collect_local_key_material(config: Config, config_text: str) -> KeyMaterial:
 
 
 def _build_material(
-    config: Config, text: str, facts: list[EscrowedVault], public: tuple[str, ...], collector: _Collector
+    config: Config, text: str, vaults: list[EscrowedVault], public_keys: tuple[str, ...], collector: _Collector
 ) -> KeyMaterial:
     names = assign_file_names(item.name for item in collector.items)
     files = {item.config_path: names[item.name] for item in collector.items if item.config_path}
@@ -154,7 +156,7 @@ def _build_material(
         )
         for item in collector.items
     ]
-    return KeyMaterial(config.cluster.name, tuple(facts), public, tuple(items), tuple(collector.missing))
+    return KeyMaterial(config.cluster.name, tuple(vaults), public_keys, tuple(items), tuple(collector.missing))
 
 
 def _canonical_config(config: Config) -> bytes:
@@ -209,24 +211,26 @@ class _Collector:
         if config.ssh.key is None:
             self.missing.append(MissingItem(f"vaults.{name}.ssh.key", _IMPLICIT_SSH_KEY))
 
-    def add_reference(self, place: SecretReference) -> None:
-        if place.config_path[0] == SIGNING_KEY or any(item.config_path == place.config_path for item in self.items):
+    def add_reference(self, reference: SecretReference) -> None:
+        if reference.config_path[0] == SIGNING_KEY or any(
+            item.config_path == reference.config_path for item in self.items
+        ):
             return
-        key = str(place.config_path[-1])
+        key = str(reference.config_path[-1])
         try:
-            if isinstance(place.value, Secret):
-                content = f"{secrets.fetch(place.value, place.name)}\n".encode()
+            if isinstance(reference.value, Secret):
+                content = f"{secrets.fetch(reference.value, reference.name)}\n".encode()
             else:
-                content = _read_file(place.value, place.name)
+                content = _read_file(reference.value, reference.name)
         except ConfigurationError as error:
-            self.missing.append(MissingItem(place.name, error.message))
+            self.missing.append(MissingItem(reference.name, error.message))
             return
         self._add(
-            place.name,
+            reference.name,
             _DESCRIPTIONS.get(key, "a secret"),
             content,
-            place.config_path,
-            essential=place.config_path[0] == "vaults" or key == "token",
+            reference.config_path,
+            essential=reference.config_path[0] == "vaults" or key == "token",
             track_changes=key not in _VOLATILE,
         )
 

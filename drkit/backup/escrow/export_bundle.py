@@ -9,30 +9,35 @@ hyphen, so the checksum is unambiguous.
 
 from __future__ import annotations
 
+import binascii
 import hashlib
 import json
+import re
+import shlex
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 from pydantic import TypeAdapter
 
 from drkit import __version__
-from drkit.backup.escrow import bundle, paper_copy
-from drkit.backup.escrow.bundle import fingerprint_items
+from drkit.backup.escrow import bundle
+from drkit.backup.escrow.bundle import KEYS, fingerprint_items
 from drkit.backup.escrow.collect_keys import collect_key_material
-from drkit.backup.escrow.paper_copy import render_readme
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config import loader
-from drkit.common.errors import ConfigurationError
+from drkit.common.errors import ConfigurationError, VerificationFailed
+from drkit.common.html import html_list, html_start, html_table
+from drkit.common.text_format import escape_html, join_truncated
 from drkit.points import archive_names
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from drkit.backup.escrow.bundle import EscrowItem, KeyMaterial, MissingItem
+    from drkit.backup.escrow.bundle import EscrowedVault, EscrowItem, KeyMaterial, MissingItem
     from drkit.common.config.model import Config
 
 
@@ -42,6 +47,18 @@ MAX_PRINTED_LINES = 240
 _NOT_NEEDED_TO_RESTORE = (".prune_key", ".prune_token", ".borg-key")
 """Credentials for pruning belong on another machine, and a Borg key is missing only without a repository."""
 _HINT = "export a bundle and store it away from this machine: drkit keys export"
+
+
+_STYLE = Path(__file__).with_name("paper_copy.css")
+_TRANSCRIPT_FILE = "LINES.txt"
+
+_GROUP_LENGTH = 8
+_LINE = re.compile(
+    r"^\s*(\d{1,5})\s*/\s*(\d{1,5})\s*:\s*([A-Za-z0-9+/= \t]+?)\s*-\s*([0-9a-fA-F]{4})\s*$", re.MULTILINE
+)
+_MAX_SHOWN = 20
+
+OPEN_COMMAND = "drkit keys open --bundle {bundle} --identity IDENTITY --into /dev/shm/escrow"
 
 
 @dataclass(frozen=True)
@@ -94,9 +111,9 @@ def export_escrow(config_file: Path, bundle_file: Path | None, printable: Path |
         _write(bundle_file, encrypted.armored, "--to")
     if printable is not None:
         printed = encrypted
-        if len(paper_copy.encode_paper_lines(encrypted.armored)) > MAX_PRINTED_LINES:
+        if len(encode_paper_lines(encrypted.armored)) > MAX_PRINTED_LINES:
             printed = _encrypt_bundle(config, material.essentials(), created)
-        page = paper_copy.render_paper_copy(printed.material, config.escrow.recipients, created, printed.armored)
+        page = render_paper_copy(printed.material, config.escrow.recipients, created, printed.armored)
         _write(printable, page, "--printable")
         encrypted = printed if bundle_file is None else encrypted
     written = bundle_file or printable
@@ -224,3 +241,175 @@ def compare_escrow(config: Config, config_text: str) -> EscrowComparison:
     if last is None:
         return EscrowComparison(None, ())
     return EscrowComparison(last, tuple(describe_escrow_changes(last, collect_key_material(config, config_text))))
+
+
+def render_paper_copy(material: KeyMaterial, recipients: Sequence[str], created: str, armored: str) -> str:
+    """Return the HTML page for an armored bundle. Only the names in ``material`` are shown."""
+    return "\n".join(_page_html(material, recipients, created, armored)) + "\n"
+
+
+def _page_html(material: KeyMaterial, recipients: Sequence[str], created: str, armored: str) -> Iterator[str]:
+    yield from html_start(f"Escrow of the cluster {material.cluster}", _STYLE)
+    yield (
+        f"<p>Exported {escape_html(created)}. To open the backups, you "
+        "need this page <b>and</b> a recipient's identity.</p>"
+    )
+    yield '<p>The identity is kept at: <span class="write">&nbsp;</span></p>'
+    printed = encode_paper_lines(armored)
+    yield from _steps_html(len(printed))
+    yield from html_table(
+        "Vaults",
+        (("vault", 0), ("address", 0), ("Borg repository", 0)),
+        (
+            (vault.name, vault.url, f"{vault.repository_id} {vault.encryption}".strip() or "none yet")
+            for vault in material.vaults
+        ),
+    )
+    yield from html_list("Recipients", recipients)
+    yield from html_list("Included", [f"{item.name}: {item.description}" for item in material.items])
+    yield from html_list("Not included", [f"{item.name}: {item.reason}" for item in material.missing])
+    yield f"<h2>The bundle, {len(printed)} lines</h2>"
+    sha256 = hashlib.sha256(armored.encode()).hexdigest()
+    yield f"<p>SHA-256 of the bundle, as recorded by drkit: <code>{sha256}</code></p>"
+    yield '<pre class="lines">'
+    yield from printed
+    yield "</pre>\n</main>\n</body>\n</html>"
+
+
+def _steps_html(count: int) -> Iterator[str]:
+    yield "<h2>What to do with this page</h2>\n<ol>"
+    yield (
+        f"<li>Copy the lines at the end of this page into a text file: <code>{_TRANSCRIPT_FILE}</code> "
+        "Use the text recognition of a phone or scanner. Each line ends with a checksum, and drkit keys open lists "
+        f"the misread lines, so you only need to correct those. Typing works too: {count} lines, about a minute each. "
+        "Spaces are ignored; case matters.</li>"
+    )
+    for instruction, command in recovery_steps(_TRANSCRIPT_FILE):
+        code = f"<code>{escape_html(command)}</code>" if command else ""
+        yield f"<li>{escape_html(instruction)}{code}</li>"
+    yield "</ol>"
+
+
+def encode_paper_lines(armored: str) -> list[str]:
+    """Return the numbered, checksummed lines for an armored bundle."""
+    body = armored.removeprefix(bundle.ARMOR_BEGIN).strip().removesuffix(bundle.ARMOR_END).split()
+    encoded = []
+    for number, text in enumerate(body, 1):
+        groups = " ".join(text[begin : begin + _GROUP_LENGTH] for begin in range(0, len(text), _GROUP_LENGTH))
+        encoded.append(f"{number:3}/{len(body)}: {groups} - {_checksum(number, len(body), text)}")
+    return encoded
+
+
+def _checksum(number: int, count: int, text: str) -> str:
+    return f"{binascii.crc_hqx(f'{number}/{count}:{text}'.encode(), 0xFFFF):04x}"
+
+
+def is_paper_copy(text: str) -> bool:
+    """Return whether the text contains a line of a paper copy."""
+    return _LINE.search(text) is not None
+
+
+def decode_paper_lines(text: str) -> str:
+    """Rebuild the armored bundle from typed or scanned lines, ignoring any other text.
+
+    Raises:
+        VerificationFailed: lines are missing or misread. The message lists them.
+    """
+    valid: dict[int, str] = {}
+    counts: set[int] = set()
+    for number, count, groups, checksum in _LINE.findall(text):
+        plain = "".join(groups.split())
+        if _checksum(int(number), int(count), plain) == checksum.lower():
+            valid[int(number)] = plain
+            counts.add(int(count))
+    if len(counts) != 1:
+        raise VerificationFailed(
+            "the lines come from several pages" if counts else "no line has a valid checksum",
+            "use the lines of one page, and watch for 0/O and 1/l/I",
+        )
+    count = counts.pop()
+    missing = sorted(set(range(1, count + 1)) - valid.keys())
+    if missing:
+        raise VerificationFailed(
+            f"missing or misread lines (of {count}): {join_truncated([str(line) for line in missing], _MAX_SHOWN)}",
+            "compare these lines with the page, and watch for 0/O and 1/l/I",
+        )
+    return "\n".join([bundle.ARMOR_BEGIN, *(valid[number] for number in range(1, count + 1)), bundle.ARMOR_END, ""])
+
+
+def recovery_steps(bundle_name: str) -> list[tuple[str, str]]:
+    """Return the recovery steps as (instruction, command) pairs. The command may be empty."""
+    return [
+        ("Install drkit on a Linux machine that you trust.", ""),
+        (
+            "Fetch the identity: the private key of one of the recipients. It is stored separately from this bundle.",
+            "",
+        ),
+        (
+            "Open the bundle in /dev/shm, which is in memory. (Without drkit: age -d -i IDENTITY BUNDLE | tar -xz)",
+            OPEN_COMMAND.format(bundle=bundle_name),
+        ),
+        ("Test the connections and list the recovery points.", "cd /dev/shm/escrow && drkit check && drkit points"),
+        ("Review the restore plan, then restore.", "drkit restore --to TARGET --plan && drkit restore --to TARGET"),
+        (
+            "If no target in drkit.yaml is usable, extract the dumps and files into a directory.",
+            "drkit restore --into DIRECTORY",
+        ),
+        (
+            "Finally, rotate the exposed passphrases, signing key, tokens and SSH keys, and export a new bundle.",
+            "drkit keys rotate passphrase VAULT && drkit keys rotate signing-key && drkit keys export",
+        ),
+    ]
+
+
+def render_readme(material: KeyMaterial, created: str, bundle_name: str) -> str:
+    """Return the instructions that are included in the bundle. ``created`` is in UTC."""
+    return "\n".join(_readme_lines(material, created, bundle_name)) + "\n"
+
+
+def _readme_lines(material: KeyMaterial, created: str, bundle_name: str) -> Iterator[str]:
+    yield f"Escrow of the cluster {material.cluster}, exported {created}"
+    yield ""
+    yield "This bundle contains all keys to the backups. Anyone who has it can read and delete them."
+    yield "Use drkit.yaml from this directory: it refers to the files in keys/."
+    yield ""
+    for number, (instruction, command) in enumerate(recovery_steps(bundle_name), 1):
+        yield f"{number}. {instruction}"
+        if command:
+            yield f"       {command}"
+    yield ""
+    yield "Vaults"
+    for vault in material.vaults:
+        yield from vault_lines(vault)
+    yield ""
+    yield "Files"
+    for item in material.items:
+        yield f"  {item.file}: {item.description}"
+    if material.missing:
+        yield ""
+        yield "Not included"
+        for missing in material.missing:
+            yield f"  {missing.name}: {missing.reason}"
+
+
+def vault_lines(vault: EscrowedVault) -> Iterator[str]:
+    """Yield a vault's description and the command that restores its Borg key."""
+    repository = (
+        f" ({vault.encryption}, repository {vault.repository_id})" if vault.repository_id else " (no repository yet)"
+    )
+    yield f"  {vault.name}: {vault.url}{repository}"
+    if vault.newest_point:
+        yield f"    Newest recovery point at export: {vault.newest_point}"
+    if vault.encryption.startswith("repokey"):
+        yield "    The key is stored in the repository. If it is damaged, import the copy from this bundle:"
+        yield (
+            f"       {_borg_rsh_prefix(vault)}borg key import "
+            f"{shlex.quote(vault.url)} {KEYS}/vaults.{vault.name}.borg-key"
+        )
+
+
+def _borg_rsh_prefix(vault: EscrowedVault) -> str:
+    if urlsplit(vault.url).scheme != "ssh":
+        return ""
+    prefix = f"{KEYS}/vaults.{vault.name}.ssh"
+    return f"BORG_RSH='ssh -i {prefix}.key -o UserKnownHostsFile={prefix}.known_hosts' "

@@ -20,8 +20,7 @@ from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, NoRepository, UsageError, WrongKey
 from drkit.points import signing
 from drkit.vault import local_state
-from drkit.vault.borg import BorgVault
-from drkit.vault.configured import repository_from_config
+from drkit.vault.borg import BorgVault, repository_from_config
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -57,7 +56,7 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
     setting = f"vaults.{name}.passphrase"
     with ExitStack() as stack:
         for vault_name in sharing:
-            locked = _vault_with(config, vault_name, "")
+            locked = _open_vault(config, vault_name, "")
             wait = locked.repository.lock_wait
             stack.enter_context(local_state.acquire_vault_lock(locked, "changing its passphrase", wait, reporter))
         old = secrets.fetch(Secret(file=file), setting)
@@ -75,10 +74,10 @@ def replace_passphrase(config: Config, name: str, reporter: Reporter) -> list[st
         for vault_name, is_changed in changed.items():
             if not is_changed:
                 reporter.note(f"vault {vault_name}: changing the passphrase")
-                _vault_with(config, vault_name, old).change_passphrase(new)
+                _open_vault(config, vault_name, old).change_passphrase(new)
         for vault_name in changed:
             reporter.note(f"vault {vault_name}: testing the new passphrase")
-            _vault_with(config, vault_name, new).info()
+            _open_vault(config, vault_name, new).info()
         previous = file.with_name(file.name + PREVIOUS_SUFFIX)
         _save_old_passphrase(file, previous, old)
         reporter.note(f"replacing {file} with {pending}; the old passphrase is saved in {previous}")
@@ -114,7 +113,7 @@ def _generate_passphrase(file: Path, pending: Path, setting: str) -> str:
     return secrets.fetch(Secret(file=pending), setting)
 
 
-def _vault_with(config: Config, name: str, passphrase: str) -> BorgVault:
+def _open_vault(config: Config, name: str, passphrase: str) -> BorgVault:
     return BorgVault(name, repository_from_config(config.vaults[name]), passphrase)
 
 
@@ -127,14 +126,14 @@ def _has_new_passphrase(config: Config, name: str, old: str, new: str) -> bool |
         WrongKey: neither passphrase opens the vault.
     """
     try:
-        _vault_with(config, name, old).info()
+        _open_vault(config, name, old).info()
     except NoRepository:
         return None
     except WrongKey as error:
         if not new:
             raise
         try:
-            _vault_with(config, name, new).info()
+            _open_vault(config, name, new).info()
         except WrongKey:
             raise error from None
         return True

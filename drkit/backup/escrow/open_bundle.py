@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.escrow import bundle, paper_copy
+from drkit.backup.escrow import bundle, export_bundle
 from drkit.backup.escrow.bundle import CONFIG
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.common import state
@@ -20,7 +20,7 @@ from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty
 from drkit.common.streams import memory_file
 from drkit.points import archive_names, catalog, descriptor
 from drkit.points.signing import Verifier
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -50,11 +50,11 @@ def read_encrypted_bundle(file: Path) -> bytes:
     if bundle.is_encrypted(text):
         return text
     plain = text.decode(errors="replace")
-    if not paper_copy.is_paper_copy(plain):
+    if not export_bundle.is_paper_copy(plain):
         raise VerificationFailed(
             f"{file} is not an escrow bundle", "expected a file from drkit keys export, or the lines of a paper copy"
         )
-    return paper_copy.decode_paper_lines(plain).encode()
+    return export_bundle.decode_paper_lines(plain).encode()
 
 
 def decrypt_bundle(file: Path, identity: Path) -> Bundle:

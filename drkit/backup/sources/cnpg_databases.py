@@ -13,7 +13,7 @@ from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.common import process
 from drkit.common.config.sections import DATABASES, CnpgDatabase
-from drkit.common.errors import KubeRefused, SourceFailed, StartAgain
+from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.postgres import roles
 from drkit.postgres.pod_access import PodDatabase
@@ -50,11 +50,11 @@ LIST_DATABASES = r"""select datname, datallowconn from pg_catalog.pg_database
    and datname !~ '^drkit_(unverified|drill)' order by 1"""
 
 
-class InstanceLost(StartAgain):
+class InstanceLost(SourceInterrupted):
     """The instance was deleted, restarted or replaced by a failover while it was read."""
 
 
-class ReplicaCancelled(StartAgain):
+class ReplicaCancelled(SourceInterrupted):
     """A replica canceled the dump to replay WAL, and would do so again (PostgreSQL, "Query Conflicts")."""
 
 
@@ -187,7 +187,7 @@ def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[N
     """
     try:
         yield
-    except StartAgain:
+    except SourceInterrupted:
         raise
     except SourceFailed as error:
         if instance.role == "replica" and _CONFLICT in error.message:

@@ -6,8 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.commands.dump_formats import OPLOG
-from drkit.cluster.commands.presets import PRESETS
+from drkit.cluster.commands.presets import OPLOG, PRESETS
 from drkit.cluster.commands.workload_pod import find_workload_pod
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_if_served

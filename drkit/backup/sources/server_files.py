@@ -61,7 +61,7 @@ class ServerFilesSource:
         Raises:
             SourceFailed: the node cannot be reached, or a required file cannot be read.
         """
-        inputs = _Inputs(self.node)
+        inputs = _K3sConfigFiles(self.node)
         try:
             inputs.read()
         except NodeUnreachable:
@@ -79,7 +79,9 @@ class ServerFilesSource:
             }
             if not_archived := inputs.not_archived():
                 details["not_archived"] = not_archived
-                details["warnings"] = [referenced_files.missing_message(self.node.name, path) for path in not_archived]
+                details["warnings"] = [
+                    referenced_files.missing_file_warning(self.node.name, path) for path in not_archived
+                ]
             return details
 
         with filter_output(
@@ -88,7 +90,7 @@ class ServerFilesSource:
             yield stream
 
 
-class _Inputs:
+class _K3sConfigFiles:
     """The configuration of k3s on a node, and every file that it refers to."""
 
     def __init__(self, node: Node) -> None:

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube.api import list_if_served
-from drkit.cluster.nodes import host_facts
+from drkit.cluster.nodes import inventory
 from drkit.cluster.volume_claims import CLAIMS, VOLUMES, find_network_volumes
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.streams import MemoryStream
@@ -64,7 +64,7 @@ class TopologySource:
         if self.kube is None:
             return []
         nodes = [node for page in self.kube.pages("/api/v1/nodes") for node in page["items"]]
-        return sorted((host_facts.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
+        return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
 
     def _network_volumes(self) -> list[dict[str, Any]]:
         if self.kube is None:
@@ -77,17 +77,17 @@ class TopologySource:
         hosts: dict[str, Any] = {}
         missing: dict[str, str] = {}
         with ThreadPoolExecutor(_MAX_WORKERS, "topology") as pool:
-            futures = {host.name: pool.submit(host_facts.inspect_host, host) for host in self.hosts}
+            futures = {host.name: pool.submit(inventory.inspect_host, host) for host in self.hosts}
         for name, future in futures.items():
             try:
-                hosts[name] = host_facts.without_pod_routes(future.result(), pod_ranges)
+                hosts[name] = inventory.without_pod_routes(future.result(), pod_ranges)
             except DrkitError as error:
                 missing[name] = error.message
         return hosts, missing
 
     @staticmethod
     def _addresses(nodes: list[dict[str, Any]], hosts: dict[str, Any]) -> set[str]:
-        return host_facts.node_ip_addresses(nodes).union(*map(host_facts.host_addresses, hosts.values()))
+        return inventory.node_ip_addresses(nodes).union(*map(inventory.host_addresses, hosts.values()))
 
 
 def topology_details(document: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster import volume_claims
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import volume_archive
-from drkit.cluster.volume_mounts import ClaimAccess, VolumeDirectory
+from drkit.cluster.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.streams import TeeReader, filter_output
@@ -70,7 +70,7 @@ class ClaimSource:
             facts = {"node": node.name, "path": directory.path, "storage_class": storage_class}
             archive = node.open(volume_archive.archive_command(directory.path))
             with filter_output(archive, lambda _: _copy_and_fingerprint) as stream:
-                yield _Stream(stream, self.name, directory, started, facts)
+                yield _VolumeStream(stream, self.name, directory, started, facts)
 
 
 def _list_all(api: KubeApi, path: str) -> list[Object]:
@@ -95,7 +95,7 @@ def _output_or_empty(node: Node, argv: list[str]) -> bytes:
 
 
 @dataclass(frozen=True)
-class _Stream:
+class _VolumeStream:
     """A volume archive that warns of files that changed while they were read."""
 
     stream: FilteredStream

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from drkit.cli.checks import hetzner_checks, service_checks, vault_checks, wal_checks
+from drkit.cli.checks import hetzner_checks, service_checks, vault_checks
 from drkit.cli.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.cli.checks.runner import CheckResult, CheckRunner, CheckSpec
 from drkit.common import host_keys, process
@@ -37,7 +37,7 @@ def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult
     running_other = check_runner.start(
         [
             *service_checks.database_checks(config),
-            *wal_checks.replication_checks(config),
+            *service_checks.replication_checks(config),
             *vault_checks.storage_checks(config, connections),
             *hetzner_checks.storage_box_checks(config),
             *hetzner_checks.token_checks(config),
@@ -77,7 +77,9 @@ def _check_escrow(config: Config, text: str) -> CheckResult:
     try:
         status = compare_escrow(config, text)
     except DrkitError as error:
-        return CheckResult("escrow", ok=True, message=f"cannot be checked: {error.message}", hint=error.hint, warning=True)
+        return CheckResult(
+            "escrow", ok=True, message=f"cannot be checked: {error.message}", hint=error.hint, warning=True
+        )
     return CheckResult("escrow", ok=True, message=status.message, hint=status.hint, warning=not status.ok)
 
 

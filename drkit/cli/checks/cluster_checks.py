@@ -24,9 +24,9 @@ from drkit.cluster.kube import connect
 from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.volume_mounts import ClaimAccess
+from drkit.cluster.volume_claims import ClaimAccess
 from drkit.common.config.sections import CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail

@@ -41,11 +41,11 @@ _SSH_PORT = 22
 _SSH_FAILED = 255
 _SFTP_SECONDS = 20.0
 _CHECK_SECONDS = 90.0
-_REMOVE_BLOCK = (
+_REMOVE_BLOCK_HINT = (
     "remove the key's block from '---- BEGIN SSH2 PUBLIC KEY ----' to '---- END SSH2 PUBLIC KEY ----' "
     "from .ssh/authorized_keys on the Storage Box"
 )
-_RESTRICT = (
+_RESTRICT_HINT = (
     "start the key's line in .ssh/authorized_keys with "
     'restrict,command="borg-1.4 serve --append-only --restrict-to-repository PATH"'
 )
@@ -60,12 +60,12 @@ def local_credential_checks(config: Config, file: Path | None) -> list[CheckSpec
 
 
 def _check_shared(config: Config) -> CheckNote:
-    if shared := secrets.find_shared_credentials(config, _identify):
+    if shared := secrets.find_shared_credentials(config, _credential_identity):
         return CheckNote("\n".join(shared), warning=True, hint=secrets.SHARED_CREDENTIALS_HINT)
     return CheckNote("each vault has its own credentials")
 
 
-def _identify(credential: Secret | Path | None) -> str:
+def _credential_identity(credential: Secret | Path | None) -> str:
     if credential is None:
         return ""
     if isinstance(credential, Secret):
@@ -158,18 +158,18 @@ def _check_key(name: str, vault: VaultConfig) -> CheckNote:
     if shell.stdout.startswith(b"/") or _try_sftp(vault, port).status == 0:
         message = f"{key} is not append-only: it has shell or SFTP access on port {port} and can delete all backups"
         if vault.ssh.prune_key is not None:  # the user relies on append-only
-            raise PreflightFailed(message, _RESTRICT)
-        return CheckNote(message, warning=True, hint=_RESTRICT)
+            raise PreflightFailed(message, _RESTRICT_HINT)
+        return CheckNote(message, warning=True, hint=_RESTRICT_HINT)
     if second_port := SFTP_PORTS.get(port):
         sftp = _try_sftp(vault, second_port)
         if sftp.status == 0:
             raise PreflightFailed(
                 f"{key} bypasses append-only: it has SFTP access on port {second_port} and can delete all backups",
-                _REMOVE_BLOCK,
+                _REMOVE_BLOCK_HINT,
             )
         if "Permission denied (" not in sftp.stderr:
             message = f"cannot test {key} for SFTP access on port {second_port}: {process.tail(sftp.stderr)}"
-            return CheckNote(message, warning=True, hint=f"to be sure, {_REMOVE_BLOCK}")
+            return CheckNote(message, warning=True, hint=f"to be sure, {_REMOVE_BLOCK_HINT}")
     if vault.ssh.prune_key is not None and vault.ssh.prune_key.exists():
         message = f"{key} is restricted to Borg, but prune_key is on the same machine and can delete all backups"
         return CheckNote(message, warning=True, hint="prune from another machine, or rely on Storage Box snapshots")

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.cli.checks.runner import CheckNote, CheckSpec
-from drkit.common import diagnostics
+from drkit.common import progress
 from drkit.common.config import secrets
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
 from drkit.common.progress import PlainReporter
@@ -18,9 +18,9 @@ from drkit.providers.hetzner import project, storage_box
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.hetzner_provider import preflight_warnings
 from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
+from drkit.restore.nodes.server_access import authorized_key, target_ssh_settings
 from drkit.restore.plan.rebuild_spec import assign_old_nodes
-from drkit.restore.servers.server_access import authorized_key, target_ssh_settings
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -253,7 +253,7 @@ def _check_token(config: Config, secret: Secret, section: str, *, needs_write: b
         poll_max_retries=0,
     )
     try:
-        with diagnostics.timed(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
+        with progress.log_duration(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
             servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
             may_write = _has_write_access(client)
     except hcloud.APIException as error:

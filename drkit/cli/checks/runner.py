@@ -96,7 +96,9 @@ class RunningCheck:
         hint = "check the host and the network connection, then try again"
         if self.check.warn_only:
             return CheckResult(self.check.name, ok=True, message=message, hint=hint, warning=True)
-        return CheckResult(self.check.name, ok=False, message=message, hint=hint, exit_code=self.check.timeout_exit_code)
+        return CheckResult(
+            self.check.name, ok=False, message=message, hint=hint, exit_code=self.check.timeout_exit_code
+        )
 
 
 class CheckRunner:

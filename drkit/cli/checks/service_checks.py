@@ -9,23 +9,22 @@ from typing import TYPE_CHECKING
 from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.checks.runner import CheckNote, CheckSpec
 from drkit.cli.setup.discover import probe_url
-from drkit.cluster.nodes.connect import connect_node
-from drkit.cluster.nodes.inventory import cluster_machines
+from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.watchdog import watchdog_obstacle
-from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios
+from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.postgres import programs
-from drkit.postgres.sandbox import command
-from drkit.postgres.scratch import container
+from drkit.postgres.scratch import container, sandbox_command
 from drkit.providers.hetzner.project import cloud_endpoint
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from drkit.backup.wal_streams import WalStream
     from drkit.common.config.model import Config
 
 
@@ -78,9 +77,9 @@ def _check_pushgateway(url: str) -> CheckNote:
 
 
 def _check_textfile(path: Path) -> CheckNote:
-    from drkit.monitor import metric_export
+    from drkit.monitor import prometheus
 
-    metric_export.check_textfile_path(path)
+    prometheus.check_textfile_path(path)
     if not os.access(path.parent, os.W_OK):
         return CheckNote(f"{path.parent} is not writable", warning=True, hint="give this user write access")
     return CheckNote(f"{path} is writable")
@@ -113,7 +112,7 @@ def _check_scratch_server(config: Config) -> CheckNote:
             return CheckNote(f"no server programs; all versions in containers (Docker {engine})")
         return CheckNote("no server programs, and no container engine", warning=True, hint=_SCRATCH_HINT)
     try:
-        sandbox = command.find_sandbox()
+        sandbox = sandbox_command.find_sandbox()
     except PreflightFailed as error:
         if engine:
             return CheckNote(f"all versions in containers (Docker {engine}), because {error.message}")
@@ -175,3 +174,36 @@ def _check_watchdog(config: Config) -> CheckNote:
     if problem:
         raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
     return CheckNote(f"{host}: reachable and able to revert faults")
+
+
+def replication_checks(config: Config) -> list[CheckSpec]:
+    """Return a check of the privileges, settings and programs for each archived server."""
+    from drkit.backup.wal_streams import configured_streams
+
+    try:
+        streams = configured_streams(config)
+    except ConfigurationError:  # the database's own check reports the secret
+        return []
+    return [
+        CheckSpec(f"continuous archiving of {stream.name}", partial(_check_wal_stream, stream)) for stream in streams
+    ]
+
+
+def _check_wal_stream(stream: WalStream) -> str | CheckNote:
+    from drkit.backup.wal_recovery import require_architecture
+
+    with stream.connect() as primary, primary.session() as session:
+        primary.require_safe_settings(session)
+        primary.identify(session)
+        server, received = primary.profile(session), primary.received_lsn(session)
+    for program in ("pg_receivewal", "pg_basebackup"):
+        programs.find_client(program, server.major, primary.bin_dirs)
+    require_architecture(stream.name, server)
+    if not (programs.find_server_bin_dir(server.major, primary.bin_dirs) or container.engine_version()):
+        raise PreflightFailed(
+            f"a recovery needs the server programs of PostgreSQL {server.major}, or Docker",
+            f"install either (Debian: postgresql-{server.major})",
+        )
+    if received is None:
+        return CheckNote("no archiver is connected", warning=True, hint="start it: drkit schedule run")
+    return f"streaming through the slot {primary.slot}"

@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.cli.checks.runner import CheckNote, CheckSpec
-from drkit.cluster.nodes.connect import is_local_address
+from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import process
 from drkit.common.config import secrets
 from drkit.common.errors import NoRepository, VaultUnreachable
 from drkit.points import archive_names
 from drkit.vault import borg_command
-from drkit.vault.borg import BorgVault
-from drkit.vault.configured import repository_from_config
+from drkit.vault.borg import BorgVault, repository_from_config
 from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, fields, kubeconfig
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.config.sections import SshConfig
@@ -57,7 +57,6 @@ _MAX_URLS = 50
 """A sample is enough in a cluster with one host name per tenant."""
 _HTTP_TIMEOUT = 3.0
 _HEALTHY_STATUSES = range(200, 400)
-
 
 
 @dataclass(frozen=True)
@@ -234,7 +233,9 @@ def _discover_nodes(
         problems = list(pool.map(lambda member: _test_login(member, login), cluster_members))
     discovered = []
     for member, problem in zip(cluster_members, problems, strict=True):
-        discovered.append(DiscoveredNode(member.name, member.address, member.is_server, problem.reason if problem else ""))
+        discovered.append(
+            DiscoveredNode(member.name, member.address, member.is_server, problem.reason if problem else "")
+        )
         if problem is not None:
             search.missing.append(problem)
     return tuple(discovered)
@@ -345,7 +346,9 @@ def match_project(resources: project.ProjectResources, machines: Sequence[Discov
     ids = {fields.integer(server, "id") for server in servers}
     balancer = _single_or_none([item for item in resources.get("load_balancers", []) if ids & _target_ids(item)])
     networks = {fields.integer(net, "network") for server in servers for net in fields.items(server, "private_net")}
-    network = _single_or_none([item for item in resources.get("networks", []) if fields.integer(item, "id") in networks])
+    network = _single_or_none(
+        [item for item in resources.get("networks", []) if fields.integer(item, "id") in networks]
+    )
     return DiscoveredProject(
         server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
         location=_most_common(_location(server) for server in servers),

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit.cluster.commands import dump_formats
+from drkit.cluster.commands import presets
 from drkit.cluster.commands.presets import PRESETS, preset_for_image
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_if_served
@@ -108,17 +108,17 @@ class WorkloadPod:
     def probe(self) -> bytes:
         """Check that the programs exist and that the server accepts the login. Return the start of the output."""
         with self._execute(self.preset.command("probe", *self._arguments())) as running:
-            return _finish(running)
+            return _drain_and_finish(running)
 
     @contextmanager
     def dump(self) -> Iterator[FilteredStream]:
         """Stream a dump. Its details are ``counts``, the records by table."""
-        keys = dump_formats.count_redis_keys(self.probe()) if self.preset.name == "redis" else {}
+        keys = presets.count_redis_keys(self.probe()) if self.preset.name == "redis" else {}
         with self._execute(self.preset.command("backup", *self._arguments())) as running:
 
             def copy(write: Write) -> dict[str, Any]:
                 reader = TeeReader(PipeReader(running.fileno()), write)
-                return {"counts": keys | dump_formats.count_records(self.preset.name, reader)}
+                return {"counts": keys | presets.count_records(self.preset.name, reader)}
 
             with background_stream(copy, running.abort, running.finish) as stream:
                 yield stream
@@ -126,9 +126,9 @@ class WorkloadPod:
     def count(self) -> Mapping[str, int]:
         """Return the records by table, as a backup would count them now."""
         if self.preset.name == "redis":
-            return dump_formats.count_redis_keys(self.probe())
+            return presets.count_redis_keys(self.probe())
         with self.dump() as stream:
-            _finish(stream)
+            _drain_and_finish(stream)
             return dict(stream.details()["counts"])
 
     def load(self, send: Callable[[Write], None], *, size: int, has_oplog: bool) -> None:
@@ -141,9 +141,9 @@ class WorkloadPod:
             except SourceFailed:
                 with suppress(SourceFailed):
                     running.close_stdin()
-                _finish(running)  # raises the command's own error, which is more specific
+                _drain_and_finish(running)  # raises the command's own error, which is more specific
                 raise
-            _finish(running)
+            _drain_and_finish(running)
 
     def _arguments(self) -> list[str]:
         if self.entry.commands:
@@ -154,7 +154,7 @@ class WorkloadPod:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
 
 
-def _finish(running: PodProcess | FilteredStream) -> bytes:
+def _drain_and_finish(running: PodProcess | FilteredStream) -> bytes:
     start = b""
     while block := os.read(running.fileno(), _BLOCK):
         start += block[: _BLOCK - len(start)]

@@ -94,7 +94,9 @@ def _fields_by_manager(error: KubeRefused) -> dict[str, list[str]]:
 
 def is_immutable_error(error: KubeRefused) -> bool:
     """Return whether the request tried to change an immutable field."""
-    return error.status == HTTPStatus.UNPROCESSABLE_ENTITY and any(_IMMUTABLE.search(cause.message) for cause in error.causes)
+    return error.status == HTTPStatus.UNPROCESSABLE_ENTITY and any(
+        _IMMUTABLE.search(cause.message) for cause in error.causes
+    )
 
 
 def changed_immutable_fields(error: KubeRefused, kind: Resource, live: Object, desired: Object) -> tuple[str, ...]:

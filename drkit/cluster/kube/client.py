@@ -7,16 +7,19 @@ which must be queried one by one.
 from __future__ import annotations
 
 import json
+import os
+import socket
 from contextlib import closing, contextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from urllib.parse import unquote, urlencode
 
+from urllib3.exceptions import HTTPError
+
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Resource
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.pod_exec import execute
-from drkit.cluster.kube.streaming import ObjectWatch
 from drkit.cluster.kube.transport import (
     DEFAULT_LIMITS,
     MAX_RESPONSE_BYTES,
@@ -24,6 +27,7 @@ from drkit.cluster.kube.transport import (
     KubeResponse,
     ResponseTooLarge,
     StreamRefused,
+    shutdown_socket,
 )
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, StatusCause
@@ -32,6 +36,8 @@ from drkit.common.yaml_writer import dump_yaml
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
+
+    from urllib3 import HTTPResponse
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.kube.kubeconfig import ApiAccess
@@ -49,7 +55,7 @@ _JSON: Final = "application/json"
 _APPLY: Final = "application/apply-patch+yaml"
 _MERGE: Final = "application/merge-patch+json"
 _MAX_MESSAGE_LENGTH: Final = 400
-_HINTS: Final = {
+_HINTS: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
     HTTPStatus.FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
 }
@@ -62,6 +68,69 @@ DISCOVERY_ACCEPT: Final = ", ".join(
 )
 AGGREGATED_DISCOVERY: Final = "APIGroupDiscoveryList"
 _STALE: Final = "Stale"
+
+_WATCH_BLOCK: Final = 256 * 1024
+_MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+"""Objects are at most about 2 MB."""
+
+
+class ObjectWatch:
+    """A ``Watch`` over a streaming response of the official client.
+
+    ``kubernetes.watch.Watch`` cannot be aborted before it is iterated, and buffers events of any size.
+    Protocol: https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes
+    """
+
+    def __init__(self, server: str, path: str, response: HTTPResponse) -> None:
+        self._server, self._path, self._response = server, path, response
+        # A duplicate, because urllib3 may close its socket while another thread aborts the watch.
+        self._socket = socket.socket(fileno=os.dup(response.fileno()))
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def changes(self) -> Iterator[tuple[str, Object]]:
+        for line in self._lines():
+            try:
+                event = json.loads(line)
+                event_type, obj = event["type"], event["object"]
+                if not isinstance(event_type, str) or not isinstance(obj, dict):
+                    raise TypeError(event_type)  # noqa: TRY301 - handled like a missing key
+            except (ValueError, RecursionError, KeyError, TypeError) as error:
+                raise self._stream_error("malformed event") from error
+            if event_type == "ERROR":
+                raise self._status_error(obj)
+            yield event_type, obj
+
+    def abort(self) -> None:
+        shutdown_socket(self._socket)
+
+    def _lines(self) -> Iterator[bytes]:
+        rest = b""
+        while True:
+            try:
+                block = self._response.read1(_WATCH_BLOCK)
+            except (OSError, HTTPError, ValueError) as error:
+                raise self._stream_error(str(error) or type(error).__name__) from error
+            if not block:
+                if rest.strip():
+                    raise self._stream_error("the connection was lost")
+                return
+            *lines, rest = (rest + block).split(b"\n")
+            yield from (line for line in lines if line.strip())
+            if len(rest) > _MAX_LINE_BYTES:
+                raise self._stream_error("event exceeds the size limit")
+
+    def _status_error(self, status: Object) -> KubeRefused:
+        code, reason = status.get("code"), str(status.get("message") or "no reason given")
+        number = code if isinstance(code, int) else 0
+        error_type = KubeExpired if number == HTTPStatus.GONE else KubeRefused
+        return error_type(number, f"the API at {self._server} ended the watch of {self._path}: {reason}", "", reason)
+
+    def _stream_error(self, reason: str) -> KubeUnreachable:
+        return KubeUnreachable(
+            f"the API at {self._server} is unreachable: while watching {self._path}: {reason}", "check the API server"
+        )
 
 
 class HttpApi:

@@ -9,7 +9,7 @@ from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.kube.transport import DEFAULT_LIMITS
-from drkit.cluster.nodes.connect import connect_node
+from drkit.cluster.nodes.inventory import connect_node
 from drkit.common.errors import ConfigurationError
 
 if TYPE_CHECKING:

@@ -7,21 +7,25 @@ Each message starts with a channel number: 0 stdin, 1 stdout, 2 stderr, 3 exit s
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import secrets
 import threading
+import time
 from collections import deque
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
-from drkit.cluster.kube.streaming import PROTOCOLS, open_websocket
+from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
+from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay, shutdown_socket
 from drkit.common import process
-from drkit.common.errors import SourceFailed, StartAgain
+from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Iterator, Sequence
 
     from websockets.sync.client import ClientConnection
@@ -66,6 +70,17 @@ trap : TERM
 }
 exit "$?"
 """
+
+
+PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
+"""The supported exec subprotocols, in order of preference."""
+_CONNECT_SECONDS = 15.0
+_ATTEMPTS = 3
+_TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
+_HINTS = {401: UNAUTHORIZED_HINT, 403: "grant access: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
+_CLOSE_SECONDS = 1.0
+
+_log = logging.getLogger(__name__)
 
 
 @contextmanager
@@ -138,7 +153,7 @@ class WebSocketProcess:
         self._pump.join()
         result = ExecResult(self._failure, self._disconnected) if self._failure else parse_exec_status(self._status)
         if not result.error and not self._output.complete:
-            raise StartAgain(f"{self._label}: its output was truncated in transit")
+            raise SourceInterrupted(f"{self._label}: its output was truncated in transit")
         if result.error:
             stderr = process.tail(b"".join(self._stderr).decode(errors="replace"))
             message = f"{self._label}: {result.error}" + (f"\n{stderr}" if stderr else "")
@@ -170,7 +185,7 @@ class WebSocketProcess:
                 self._websocket.ping()
 
     def _receive(self, write_fd: int) -> None:
-        from websockets.exceptions import ConnectionClosed, ConnectionClosedOK  # noqa: PLC0415 - slow import
+        from websockets.exceptions import ConnectionClosed, ConnectionClosedOK  # noqa: PLC0415 - slow to import
 
         try:
             with os.fdopen(write_fd, "wb", buffering=0) as pipe, suppress(ConnectionClosedOK):
@@ -256,3 +271,95 @@ def terminate_on_eof(argv: Sequence[str], marker: str = "") -> list[str]:
         marker: printed after the output if the program succeeds.
     """
     return ["sh", "-c", _WATCHER_SCRIPT, "watched", marker, *argv]
+
+
+@contextmanager
+def open_websocket(endpoint: ApiEndpoint, path: str) -> Iterator[ClientConnection]:
+    """Open a WebSocket, with retries. A program that a failed attempt started exits when its stdin closes.
+
+    Raises:
+        KubeUnreachable: the API server is unreachable.
+        KubeRefused: access was denied, or ``path`` does not exist.
+    """
+    for attempt in range(1, _ATTEMPTS + 1):
+        try:
+            cleanup, websocket = _handshake(endpoint, path)
+            break
+        except SourceFailed as error:
+            if attempt == _ATTEMPTS or not error.transient:
+                raise
+        process.pause(retry_delay(attempt, ""))
+    else:
+        raise AssertionError  # the loop breaks or raises
+    with cleanup:
+        yield websocket
+
+
+def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConnection]:
+    from websockets.exceptions import InvalidStatus, WebSocketException  # noqa: PLC0415 - slow to import
+    from websockets.sync.client import connect  # noqa: PLC0415 - slow import
+    from websockets.typing import Subprotocol  # noqa: PLC0415 - slow import
+
+    with ExitStack() as stack:
+        stack.callback(_log_websocket, endpoint, path, time.monotonic())
+        try:
+            sock = DeferredCloseSocket(open_socket(endpoint, _CONNECT_SECONDS))
+            stack.callback(sock.release)
+            opening = connect(
+                # ws://, because the socket already does TLS.
+                f"ws://{host_and_port(endpoint)}{endpoint.prefix}{path}",
+                sock=cast("socket.socket", sock),
+                subprotocols=[Subprotocol(name) for name in PROTOCOLS],
+                additional_headers=endpoint.headers,
+                compression=None,
+                proxy=None,
+                open_timeout=_CONNECT_SECONDS,
+                close_timeout=_CLOSE_SECONDS,
+                # A slow reader also blocks pongs, so WebSocketProcess sends its own pings.
+                ping_interval=None,
+            )
+            websocket = opening.__enter__()
+            stack.callback(websocket.recv_events_thread.join)
+            stack.callback(opening.__exit__, None, None, None)
+        except InvalidStatus as error:
+            raise _handshake_error(endpoint, error.response.status_code, error.response.body) from error
+        except (OSError, WebSocketException) as error:
+            raise KubeUnreachable(
+                f"{host_and_port(endpoint)} is unreachable: {error}", "check the API server, then run: drkit check"
+            ) from error
+        return stack.pop_all(), websocket
+
+
+def _log_websocket(endpoint: ApiEndpoint, path: str, started: float) -> None:
+    resource = path.partition("?")[0]  # the query holds scripts
+    _log.info("WebSocket %s%s: closed after %.3f s", host_and_port(endpoint), resource, time.monotonic() - started)
+
+
+class DeferredCloseSocket:
+    """A socket that keeps its file descriptor after ``close``, until ``release``.
+
+    The websockets library closes a socket while its thread may still be reading. The next opened file would reuse the
+    descriptor, and OpenSSL would write its 24-byte alert into that file.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
+
+    def close(self) -> None:
+        shutdown_socket(self._socket)
+
+    def release(self) -> None:
+        """Close the descriptor. No thread may be using it."""
+        self._socket.close()
+
+
+def _handshake_error(endpoint: ApiEndpoint, status: int, body: bytes | bytearray | None) -> KubeRefused:
+    try:
+        reason = str(json.loads(body or b"")["message"])
+    except (ValueError, KeyError, TypeError):
+        reason = (body or b"").decode(errors="replace")[:200]
+    message = f"{host_and_port(endpoint)}: exec failed: {status} {reason}"
+    return KubeRefused(status, message, _HINTS.get(status, ""), transient=status in _TRANSIENT_STATUSES)

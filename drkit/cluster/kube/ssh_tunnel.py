@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import kubeconfig
 from drkit.cluster.kube.transport import DEFAULT_LIMITS, MAX_RESPONSE_BYTES, HttpTransport
-from drkit.cluster.nodes.connect import is_port_open
+from drkit.cluster.nodes.inventory import is_port_open
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, KubeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded

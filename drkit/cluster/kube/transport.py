@@ -8,9 +8,10 @@ from __future__ import annotations
 import itertools
 import logging
 import re
+import socket
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -319,3 +320,33 @@ def _read_body(response: HTTPResponse, max_bytes: int) -> bytes:
             raise ResponseTooLarge
         blocks.append(block)
     return b"".join(blocks)
+
+
+def open_socket(endpoint: ApiEndpoint, timeout: float) -> socket.socket:
+    """Open a TCP connection with keepalive, and with TLS if the endpoint uses it.
+
+    Raises:
+        OSError: the connection failed or took more than ``timeout`` seconds.
+    """
+    plain = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
+    try:
+        for option in keepalive_options():
+            plain.setsockopt(*option)
+        sock = endpoint.context.wrap_socket(plain, server_hostname=endpoint.server_name) if endpoint.context else plain
+    except BaseException:
+        plain.close()
+        raise
+    sock.settimeout(None)
+    return sock
+
+
+def shutdown_socket(sock: socket.socket) -> None:
+    """Shut a connection down, so that readers get EOF. Thread-safe."""
+    with suppress(OSError):
+        socket.socket.shutdown(sock, socket.SHUT_RDWR)  # below TLS, whose state the reader may be using
+
+
+def host_and_port(endpoint: ApiEndpoint) -> str:
+    """Return ``host:port`` for use in a URL."""
+    host = f"[{endpoint.host}]" if ":" in endpoint.host else endpoint.host
+    return f"{host}:{endpoint.port}"

@@ -156,7 +156,9 @@ def backend_namespaces(kind: Resource, obj: Object) -> Iterator[str]:
     """Yield the namespaces of the services behind a webhook, a conversion or an aggregated API."""
     namespaces: list[Any] = []
     if (kind.group, kind.plural) in _WEBHOOKS:
-        namespaces = [fields.at(webhook, "clientConfig", "service", "namespace") for webhook in fields.items(obj, "webhooks")]
+        namespaces = [
+            fields.at(webhook, "clientConfig", "service", "namespace") for webhook in fields.items(obj, "webhooks")
+        ]
     elif kind.plural == "customresourcedefinitions":
         namespaces = [fields.at(obj, "spec", "conversion", "webhook", "clientConfig", "service", "namespace")]
     elif kind.plural == "apiservices":

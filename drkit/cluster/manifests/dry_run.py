@@ -64,7 +64,7 @@ def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) ->
     return DryRunResult(accepted, tuple(refused), tuple(skipped))
 
 
-def _holds(api: KubeApi, path: str, obj: Object) -> bool:
+def _exists_unchanged(api: KubeApi, path: str, obj: Object) -> bool:
     """Return whether the cluster has an identical object, which then predates the rule that rejects it."""
     try:
         return strip_generated_fields(api.get(path)) == obj
@@ -87,7 +87,7 @@ def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, Re
             error.status == HTTPStatus.NOT_FOUND
             or is_apply_limitation(error)
             or _UNTESTABLE.search(error.message) is not None
-            or _holds(api, kind.object_path(namespace, name), obj)
+            or _exists_unchanged(api, kind.object_path(namespace, name), obj)
         )
         return untestable, RejectedObject(kind_name, namespace, name, error.message)
     except ValueError:

@@ -15,7 +15,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube.api import Resource
-from drkit.cluster.manifests import list_objects
+from drkit.cluster.manifests import export
 from drkit.cluster.manifests.export import FORMAT
 from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fields
 from drkit.common import state
@@ -72,11 +72,11 @@ def read_export_files(
     """
     verifier = _ExportVerifier(details)
     for path, content in _walk(read):
-        if path.startswith(f"{list_objects.OBJECTS_DIRECTORY}/"):
+        if path.startswith(f"{export.OBJECTS_DIRECTORY}/"):
             data = content.read_all(MAX_OBJECT_BYTES)
             verifier.add_file(path, data)
             yield path, iter((data,))
-        elif path == list_objects.INDEX_FILE:
+        elif path == export.INDEX_FILE:
             data = content.read_all(MAX_OBJECT_BYTES)
             verifier.check_index(data)
             yield path, iter((data,))
@@ -89,9 +89,9 @@ def read_raw_objects(read: Callable[[int], bytes], details: Mapping[str, Any]) -
     """Yield each unmodified object with its kind. Raises the same errors as ``read_export_files``."""
     verifier = _ExportVerifier(details)
     for path, content in _walk(read):
-        if path.startswith(f"{list_objects.OBJECTS_DIRECTORY}/"):
+        if path.startswith(f"{export.OBJECTS_DIRECTORY}/"):
             verifier.add_file(path, content.read_all(MAX_OBJECT_BYTES))
-        elif path == list_objects.INDEX_FILE:
+        elif path == export.INDEX_FILE:
             verifier.check_index(content.read_all(MAX_OBJECT_BYTES))
         else:
             kind = verifier.kind_of_raw_file(path)
@@ -158,8 +158,8 @@ class _ExportVerifier:
         self._digests[kind].update(content)
 
     def kind_of_raw_file(self, path: str) -> str:
-        kind = path.removeprefix(f"{list_objects.RAW_DIRECTORY}/").removesuffix(".jsonl")
-        if kind not in self.kinds or path != f"{list_objects.RAW_DIRECTORY}/{kind}.jsonl":
+        kind = path.removeprefix(f"{export.RAW_DIRECTORY}/").removesuffix(".jsonl")
+        if kind not in self.kinds or path != f"{export.RAW_DIRECTORY}/{kind}.jsonl":
             raise _unexpected_entry(path)
         return kind
 
@@ -204,7 +204,7 @@ def extract_export(
     read: Callable[[int], bytes],
     details: Mapping[str, Any],
     directory: Path,
-    more: Iterable[tuple[str, Iterable[bytes]]] = (),
+    extra_files: Iterable[tuple[str, Iterable[bytes]]] = (),
 ) -> int:
     """Atomically extract an export and ``extra_files`` into a new private directory, and return the file count.
 
@@ -219,7 +219,7 @@ def extract_export(
     partial.mkdir(mode=0o700)
     count = 0
     try:
-        for path, chunks in chain(read_export_files(read, details), more):
+        for path, chunks in chain(read_export_files(read, details), extra_files):
             destination = partial / path
             _make_private_directory(destination.parent)
             handle = os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)

@@ -153,7 +153,7 @@ def stores_on_nodes(provisioner_name: str) -> bool:
     return any(part in provisioner_name for part in NODE_STORAGE)
 
 
-def was_chosen(obj: Object, field: str) -> bool:
+def was_set_by_client(obj: Object, field: str) -> bool:
     """Return whether a client set a field of the spec, at any depth, rather than leaving it to the cluster."""
     applied = fields.text(obj, "metadata", "annotations", "kubectl.kubernetes.io/last-applied-configuration")
     managed = [fields.at(entry, "fieldsV1", "f:spec") for entry in fields.items(obj, "metadata", "managedFields")]
@@ -378,7 +378,7 @@ def _without_controller(metadata: dict[str, Any]) -> dict[str, Any]:
 def _strip_pod(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     # Admission derives these from the pod's classes. Ephemeral containers can only be added to a running pod.
     result = _without(spec, ("priority", "preemptionPolicy", "overhead", "ephemeralContainers"))
-    return result if was_chosen(obj, "nodeName") else _without(result, ("nodeName",))
+    return result if was_set_by_client(obj, "nodeName") else _without(result, ("nodeName",))
 
 
 _STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, Any]]]] = {

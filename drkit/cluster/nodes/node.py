@@ -10,13 +10,29 @@ other by signaling that group.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+import logging
+import os
+import re
+import select
+import shlex
+import subprocess
+import threading
+import time
+from abc import ABC, abstractmethod
+from contextlib import closing, contextmanager, suppress
+from typing import IO, TYPE_CHECKING, Protocol
+
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.common.process import Completed, DeadlineExceeded
+from drkit.common.redaction import mask
+from drkit.common.streams import write_all
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
-    from drkit.common.process import Completed
+    from drkit.common.errors import NodeUnreachable
     from drkit.common.streams import ProcessOutput
 
 
@@ -24,6 +40,104 @@ MAX_FILE_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.read``, which is meant for configuration files and keys."""
 GRACE_SECONDS = 60
 """How long a program on a node may clean up after drkit disconnects."""
+
+
+MAX_RUN_SECONDS = 6 * 3600
+"""Limits programs without a deadline, in case the node never notices the lost connection."""
+_MAX_OUTPUT_BYTES = 64 * 1024 * 1024
+_TERMINATE_SECONDS = 10.0
+"""How long to wait for a terminated program to clean up."""
+_BLOCK = 256 * 1024
+_EXIT_LINE = re.compile(r"\n?drkit: ended with (\d+)\n?\Z")
+
+_log = logging.getLogger(__name__)
+
+_WATCHER = f"""
+seconds=$1 bytes=$2
+shift 2
+PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/bin
+exec 3<&0 5>&2 2>/dev/null
+if command -v nice >/dev/null; then set -- nice -n 10 "$@"; fi
+if command -v ionice >/dev/null && ionice -c 2 -n 7 true; then set -- ionice -c 2 -n 7 "$@"; fi
+if command -v timeout >/dev/null; then set -- timeout -k {GRACE_SECONDS} "$seconds" "$@"; fi
+trap : TERM
+: | {{
+    trap : TERM
+    # The second half reports over this pipe that its signal handler is installed.
+    exec 6<&0 7>/proc/self/fd/0 0</dev/null
+    {{
+        exec 7>&-
+        echo ready
+        head -c "$bytes" <&3
+        exec >/dev/null 5>&-
+        cat <&3
+        read -r ready <&6
+        kill -TERM 0
+    }} | {{
+        signaled=
+        trap "signaled=yes" TERM
+        echo ready >&7
+        exec 6<&- 7>&-
+        read -r ready
+        exec 4<&0 0</dev/null
+        setsid "$@" 0<&4 2>&5 3<&- 4<&- 5>&- &
+        child=$!
+        exec 3<&- 4<&-
+        end() {{
+            trap "" TERM
+            # The process group does not exist until setsid has run.
+            until kill -TERM -"$child"; do kill -0 "$child" || break; sleep 1; done
+            waited=0
+            while kill -0 -"$child" && [ "$waited" -lt {GRACE_SECONDS} ]; do sleep 1; waited=$((waited + 1)); done
+            kill -KILL -"$child"
+            exit 143
+        }}
+        trap end TERM
+        if [ "$signaled" ]; then end; fi
+        wait "$child"
+        status=$?
+        trap "" TERM
+        kill -TERM 0
+        exit "$status"
+    }}
+}}
+status=$?
+printf "\\ndrkit: ended with %s\\n" "$status" >&5
+exit "$status"
+"""
+
+_FILE_TIMEOUT_SECONDS = 60.0
+_EXIT_NOT_FOUND = 3
+_EXIT_WRONG_SIZE = 4
+_EXIT_WRONG_CHECKSUM = 5
+_TRANSFER_ERRORS = {
+    _EXIT_WRONG_SIZE: "arrived with the wrong size",
+    _EXIT_WRONG_CHECKSUM: "arrived with the wrong checksum",
+}
+_READ = f'[ -e "$1" ] || [ -L "$1" ] || exit {_EXIT_NOT_FOUND}; exec head -c {MAX_FILE_BYTES + 1} -- "$1"'
+# The name is chosen before the file exists, so the traps can always remove it. An existing file with this PID belongs
+# to a dead process. "set -C" refuses a planted symbolic link.
+# The traps ignore TERM because it arrives twice: through the process group and from timeout. The TERM trap removes the
+# file itself because it may interrupt the EXIT trap, and its "exit" would then skip the removal.
+_CREATE_TEMP_FILE = """umask 077
+new=$1.drkit-$$
+trap 'trap "" TERM; rm -f "$new"' EXIT
+trap 'trap "" TERM; rm -f "$new"; exit 143' TERM
+rm -f "$new" && (set -C && : >"$new") || exit 1"""
+_WRITE = f"""
+{_CREATE_TEMP_FILE}
+cat >"$new" || exit 1
+[ "$(wc -c <"$new")" -eq "$3" ] || exit {_EXIT_WRONG_SIZE}
+chmod "$2" "$new" && {{ sync "$new" 2>/dev/null || sync; }} && mv -f "$new" "$1"
+"""
+_SEND = f"""
+{_CREATE_TEMP_FILE}
+cat >"$new" || exit 1
+[ "$(wc -c <"$new")" -eq "$3" ] || exit {_EXIT_WRONG_SIZE}
+sum=$(sha256sum <"$new") || exit 1
+[ "${{sum%% *}}" = "$4" ] || exit {_EXIT_WRONG_CHECKSUM}
+chmod "$2" "$new" && {{ sync "$new" 2>/dev/null || sync; }} && mv -f "$new" "$1"
+"""
 
 
 class Node(Protocol):
@@ -88,3 +202,209 @@ class Node(Protocol):
         A ``private`` tunnel refuses other local users, at the cost of a lookup for each connection.
         """
         ...
+
+
+def watcher_command(argv: Sequence[str], *, size: int = 0, deadline: float | None = None) -> list[str]:
+    """Wrap a command in the watcher, which forwards ``size`` bytes of stdin.
+
+    Raises:
+        SourceFailed: an argument contains a NUL.
+    """
+    if any("\0" in argument for argument in argv):
+        raise SourceFailed("an argument for a program on a node contains a NUL")
+    seconds = MAX_RUN_SECONDS if deadline is None else round(deadline) + 1
+    return ["sh", "-c", _WATCHER, "sh", str(seconds), str(size), *argv]
+
+
+class WatcherChild(Protocol):
+    """A running watcher, with the interface of ``subprocess.Popen``. A negative status means that it was lost."""
+
+    @property
+    def stdin(self) -> IO[bytes] | None: ...
+
+    @property
+    def stdout(self) -> IO[bytes] | None: ...
+
+    @property
+    def stderr(self) -> IO[bytes] | None: ...
+
+    def poll(self) -> int | None: ...
+
+    def wait(self, timeout: float) -> int: ...
+
+    def kill(self) -> None: ...
+
+
+class WatchedProcess:
+    """A program under a watcher. Its stdin stays open until ``close``, which terminates the program.
+
+    Args:
+        child: the watcher, with pipes for all three streams.
+        node: the node's name, for messages.
+        argv: the program's command line, for messages.
+        on_lost_status: builds the error from stderr if the exit status never arrives.
+    """
+
+    def __init__(
+        self, child: WatcherChild, node: str, argv: Sequence[str], on_lost_status: Callable[[str], NodeUnreachable]
+    ) -> None:
+        assert child.stdin is not None  # noqa: S101 - opened by spawn
+        assert child.stdout is not None  # noqa: S101 - opened by spawn
+        assert child.stderr is not None  # noqa: S101 - opened by spawn
+        self._child, self._program, self._on_lost_status = child, f"{node}: {argv[0]}", on_lost_status
+        self._node, self._argv, self._started = node, argv, time.monotonic()
+        self._stdin: IO[bytes] = child.stdin
+        self._stdout: IO[bytes] = child.stdout
+        self._stderr = process.TailReader(child.stderr)
+        child.stderr.close()  # the reader has a duplicate
+
+    def fileno(self) -> int:
+        return self._stdout.fileno()
+
+    def feed(self, data: bytes) -> None:
+        """Write to stdin in the background."""
+        # Duplicated because close() may run during the write.
+        descriptor = os.dup(self._stdin.fileno())
+
+        def write() -> None:
+            with suppress(BrokenPipeError):  # the program need not read all of its input
+                write_all(descriptor, memoryview(data))
+            os.close(descriptor)
+
+        threading.Thread(target=write, name=f"feed {self._program}", daemon=True).start()
+
+    def feed_all(self, blocks: Iterable[bytes], size: int) -> None:
+        """Stream blocks to stdin for as long as the program reads.
+
+        Raises:
+            SourceFailed: the blocks total fewer than ``size`` bytes.
+        """
+        written = 0
+        try:
+            for block in blocks:
+                write_all(self._stdin.fileno(), memoryview(block))
+                written += len(block)
+        except BrokenPipeError:
+            return  # the exit status gives the reason
+        if written < size:
+            raise SourceFailed(f"{self._program}: expected {size} bytes of input, got {written}")
+
+    def collect(self, deadline: float) -> Completed:
+        """Wait for the program and return its output and exit status.
+
+        Raises:
+            NodeUnreachable: the exit status never arrived.
+            DeadlineExceeded: the program ran for more than ``deadline`` seconds.
+            SourceFailed: the output exceeds the size limit.
+        """
+        expires_at = time.monotonic() + deadline
+        blocks: list[bytes] = []
+        size = 0
+        while select.select([self.fileno()], [], [], max(0.0, expires_at - time.monotonic()))[0]:
+            block = os.read(self.fileno(), _BLOCK)
+            if not block:
+                return self._wait(deadline, expires_at, b"".join(blocks))
+            blocks.append(block)
+            size += len(block)
+            if size > _MAX_OUTPUT_BYTES:
+                raise SourceFailed(f"{self._program} printed more than {_MAX_OUTPUT_BYTES} bytes")
+        raise self._deadline_error(deadline)
+
+    def _wait(self, deadline: float, expires_at: float, stdout: bytes) -> Completed:
+        try:
+            status = self._child.wait(max(0.1, expires_at - time.monotonic()))
+        except subprocess.TimeoutExpired as error:
+            raise self._deadline_error(deadline) from error
+        stderr = self._stderr.text() + "\n"
+        match = _EXIT_LINE.search(stderr)
+        if match is None or status < 0:
+            raise self._on_lost_status(stderr)
+        return Completed(status, stdout, stderr[: match.start()])
+
+    def _deadline_error(self, deadline: float) -> DeadlineExceeded:
+        return DeadlineExceeded(f"{self._program} did not end within {round(deadline, 2):g} s and was stopped")
+
+    def finish(self) -> None:
+        result = self._wait(MAX_RUN_SECONDS, time.monotonic() + MAX_RUN_SECONDS, b"")
+        if result.status != 0:
+            raise SourceFailed(f"{self._program} ended with status {result.status}\n{process.tail(result.stderr)}")
+
+    def terminate(self) -> None:
+        with suppress(OSError):
+            self._stdin.close()
+        # Drain stdout, because the program may be blocked on a write.
+        expires_at = time.monotonic() + _TERMINATE_SECONDS
+        while self._child.poll() is None and time.monotonic() < expires_at:
+            if select.select([self.fileno()], [], [], 0.05)[0] and not os.read(self.fileno(), _BLOCK):
+                with suppress(subprocess.TimeoutExpired):
+                    self._child.wait(max(0.0, expires_at - time.monotonic()))
+        if self._child.poll() is None:
+            self._child.kill()
+
+    def close(self) -> None:
+        self.terminate()
+        self._stdout.close()
+        if isinstance(self._child, subprocess.Popen):
+            process.stop(self._child)
+        command = shlex.join("SCRIPT" if "\n" in word else mask(word) for word in self._argv)
+        _log.info(
+            "%s: %s: status %s in %.3f s", self._node, command, self._child.poll(), time.monotonic() - self._started
+        )
+
+
+class WatchedNode(ABC):
+    """Implements ``Node``, except for ``forward``, on top of ``_start``."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @abstractmethod
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        """Start ``watcher_command(argv)`` on the node.
+
+        Raises:
+            NodeUnreachable: the node is unreachable or untrusted.
+        """
+
+    def run(self, argv: Sequence[str], *, stdin: bytes = b"", deadline: float) -> Completed:
+        with closing(self._start(argv, len(stdin), deadline)) as running:
+            running.feed(stdin)
+            return running.collect(deadline)
+
+    @contextmanager
+    def open(self, argv: Sequence[str]) -> Iterator[ProcessOutput]:
+        with closing(self._start(argv, 0, None)) as running:
+            yield running
+
+    def read(self, path: str) -> bytes | None:
+        result = self.run(["sh", "-c", _READ, "sh", path], deadline=_FILE_TIMEOUT_SECONDS)
+        if result.status == _EXIT_NOT_FOUND:
+            return None
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be read: {process.tail(result.stderr)}")
+        if len(result.stdout) > MAX_FILE_BYTES:
+            raise SourceFailed(f"{self.name}: {path} has more than {MAX_FILE_BYTES} bytes")
+        return result.stdout
+
+    def write(self, path: str, content: bytes, *, mode: int) -> None:
+        argv = ["sh", "-c", _WRITE, "sh", path, f"{mode:o}", str(len(content))]
+        result = self.run(argv, stdin=content, deadline=_FILE_TIMEOUT_SECONDS)
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")
+
+    def _feed(self, argv: Sequence[str], blocks: Iterable[bytes], size: int) -> Completed:
+        with closing(self._start(argv, size, None)) as running:
+            running.feed_all(blocks, size)
+            return running.collect(MAX_RUN_SECONDS)
+
+    def pipe(self, argv: Sequence[str], blocks: Iterable[bytes], *, size: int) -> None:
+        result = self._feed(argv, blocks, size)
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {process.tail(result.stderr) or f'exit status {result.status}'}")
+
+    def send(self, path: str, blocks: Iterable[bytes], *, size: int, sha256: str, mode: int) -> None:
+        result = self._feed(["sh", "-c", _SEND, "sh", path, f"{mode:o}", str(size), sha256], blocks, size)
+        if result.status in _TRANSFER_ERRORS:
+            raise SourceFailed(f"{self.name}: {path} {_TRANSFER_ERRORS[result.status]}", "try again")
+        if result.status != 0:
+            raise SourceFailed(f"{self.name}: {path} cannot be written: {process.tail(result.stderr)}")

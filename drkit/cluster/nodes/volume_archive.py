@@ -137,12 +137,12 @@ def stage_command(path: str) -> list[str]:
     return _without_symlinks(path, _PREAMBLE + _STAGE_SCRIPT)
 
 
-def publish_command(path: str, unwanted: Sequence[str]) -> list[str]:
+def publish_command(path: str, discard: Sequence[str]) -> list[str]:
     """Return the command that deletes the staged files in ``discard``, then moves the others into place.
 
     The names to move are read from stdin, NUL-terminated.
     """
-    return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, *unwanted)
+    return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, *discard)
 
 
 def unstage_command(path: str) -> list[str]:

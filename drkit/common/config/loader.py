@@ -16,7 +16,7 @@ from ruamel.yaml.util import load_yaml_guess_indent
 
 from drkit.common import safe_yaml, yaml_validation
 from drkit.common.config.model import UNION_TAGS, Config
-from drkit.common.config.shares import repositories
+from drkit.common.config.shares import share_repositories
 from drkit.common.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def parse_config(path: Path, text: str, resolve: Callable[[Path], Path]) -> Conf
     config = _resolve_paths(parsed, resolve)
     # Per-pod repositories exist only if the file has a cronjobs section.
     if "cronjobs" in parsed.model_fields_set:
-        config = config.with_shares(repositories(config))
+        config = config.with_shares(share_repositories(config))
     return config.with_wal_vault()
 
 

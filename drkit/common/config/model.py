@@ -40,6 +40,7 @@ from drkit.common.config.sections import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
 _COLLECTIONS = ("databases", "volumes", "patches", "health", "clusters")

@@ -46,7 +46,7 @@ def group_databases(
     return groups
 
 
-def repositories(config: Config) -> dict[str, str]:
+def share_repositories(config: Config) -> dict[str, str]:
     """Map the vault name of each per-pod repository to its parent vault.
 
     There is one for each share, and for each namespace if several have databases. Usually there are none.

@@ -24,7 +24,7 @@ from drkit.common.text_format import join_truncated
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.watch.object_changes import owning_workload
+from drkit.drill.object_changes import owning_workload
 from drkit.restore.nodes.stale_objects import NODES, PODS
 
 if TYPE_CHECKING:

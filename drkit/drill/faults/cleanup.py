@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
-from drkit.drill.faults import nftables, revert_timer
+from drkit.drill.faults import revert_timer
 from drkit.drill.faults.api_faults import ANNOTATION, UNCORDON_PATCH
-from drkit.drill.faults.fill_disk import SUFFIX
+from drkit.drill.faults.network_partitions import TABLE_PREFIX
+from drkit.drill.faults.process_faults import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
+from drkit.drill.faults.resource_faults import FILLER_SUFFIX
 from drkit.drill.faults.slow_network import QDISC_HANDLE
-from drkit.drill.faults.upgrade_k3s import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
 from drkit.drill.faults.watchdog import RevertNote, finish_revert, list_notes
 from drkit.providers.power_control import apply_revert
 from drkit.restore.nodes.stale_objects import NODES
@@ -50,7 +51,7 @@ systemctl list-units --all --plain --no-legend '{revert_timer.NAME_PREFIX}*' 2>/
     case $unit in *{revert_timer.EFFECT_UNIT_SUFFIX}.service) echo "$unit is stopped" ;; esac
 done
 nft list tables 2>/dev/null | while read -r _ family name; do
-    case $name in {nftables.TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
+    case $name in {TABLE_PREFIX}*) nft delete table "$family" "$name" && echo "table $name was removed" ;; esac
 done
 tc qdisc show 2>/dev/null | sed -n 's/^qdisc [a-z]* {QDISC_HANDLE} dev \\([^ ]*\\) root.*/\\1/p' |
     while read -r device; do
@@ -63,7 +64,7 @@ for marker in {revert_timer.PERSISTENT_DIR}/*; do
     [ -f "$marker" ] || continue
     old=$(cat "$marker")
     case ${{old##*/}} in
-        {revert_timer.NAME_PREFIX}*{SUFFIX}) rm -f "$old" && rm -f "$marker" && echo "$old was removed" ;;
+        {revert_timer.NAME_PREFIX}*{FILLER_SUFFIX}) rm -f "$old" && rm -f "$marker" && echo "$old was removed" ;;
         *.{revert_timer.NAME_PREFIX}*{OLD_SUFFIX})
             restore_k3s && echo "${{old%.{revert_timer.NAME_PREFIX}*}} was restored" || exit 1 ;;
     esac

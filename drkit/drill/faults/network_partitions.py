@@ -11,16 +11,33 @@ all sources, because drkit may connect through any route. For the hook order, se
 
 from __future__ import annotations
 
+import ipaddress
+import json
+from abc import abstractmethod
+from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import nftables
-from drkit.drill.faults.nftables import split_host_port
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from drkit.drill.faults.fault import FaultContext
+    from drkit.drill.faults.revert_timer import RevertTimer
     from drkit.drill.resolved_scenario import Injection
+
+
+TABLE_PREFIX = "drkit_drill_"
+SSH_PORT = 22
+_SSH_PORT_SCRIPT = """set -- ${SSH_CONNECTION:-}; echo "${4:-22}" """
+_CHECK = "nft --check --file -"
+_APPLY = "nft --file -"
+_LIST = 'nft --json list table inet "$1"'
+_REMOVE = """
+nft delete table inet {table} 2>/dev/null && return 0
+! nft list table inet {table} >/dev/null 2>&1
+"""
 
 
 KUBELET_PORT = 10250
@@ -30,7 +47,134 @@ _CONNECTIONS = "ss --no-header --tcp --numeric state established | awk '{ print 
 HostPort = tuple[str, int]
 
 
-class Isolate(nftables.PacketDropFault):
+def table_name(name: str) -> str:
+    """Return the name of the table for an injection."""
+    return TABLE_PREFIX + name.replace("-", "_")
+
+
+def match_expressions(direction: str, ranges: Iterable[str]) -> list[str]:
+    """Return expressions that match packets from (``saddr``) or to (``daddr``) the ranges.
+
+    Raises:
+        ValueError: a range is malformed.
+    """
+    by_version: dict[int, list[str]] = {4: [], 6: []}
+    for cidr in ranges:
+        network = ipaddress.ip_network(cidr, strict=False)
+        by_version[network.version].append(str(network))
+    families = {4: "ip", 6: "ip6"}
+    return [
+        f"{families[version]} {direction} {{ {', '.join(sorted(set(networks)))} }}"
+        for version, networks in by_version.items()
+        if networks
+    ]
+
+
+def render_ruleset(
+    table: str, incoming: Sequence[str], outgoing: Sequence[str], *, ssh_port: int | None = SSH_PORT
+) -> str:
+    """Return a ruleset that creates or replaces a table that drops the matching packets.
+
+    Packets from or to ``ssh_port`` are accepted, unless it is None.
+    """
+    lines = [f"table inet {table}", f"delete table inet {table}", f"table inet {table} {{"]
+    accept_ssh = [] if ssh_port is None else [f"tcp dport {ssh_port} accept", f"tcp sport {ssh_port} accept"]
+    for chain, hook, rules in (("incoming", "prerouting", incoming), ("outgoing", "postrouting", outgoing)):
+        if rules:
+            lines.append(f"  chain {chain} {{")
+            lines.append(f"    type filter hook {hook} priority {'raw' if hook == 'prerouting' else 'filter'};")
+            lines += [f"    {line}" for line in (*accept_ssh, *(f"{rule} counter drop" for rule in rules))]
+            lines.append("  }")
+    return "\n".join([*lines, "}", ""])
+
+
+def count_packets(output: bytes) -> int:
+    """Return the sum of the packet counters in the output of ``nft --json list table``."""
+    entries = json.loads(output)["nftables"]
+    rules = [entry["rule"]["expr"] for entry in entries if "rule" in entry]
+    return sum(expression["counter"]["packets"] for rule in rules for expression in rule if "counter" in expression)
+
+
+class NftTable:
+    """The table of one injection, on the node that runs its revert timer."""
+
+    def __init__(self, timer: RevertTimer) -> None:
+        self._timer = timer
+        self.name = table_name(timer.name)
+
+    def find_obstacle(self, ruleset: str) -> str:
+        """Return why nftables would reject the ruleset, or an empty string."""
+        result = revert_timer.run_script(self._timer.node, _CHECK, stdin=ruleset.encode())
+        return "" if result.status == 0 else f"nftables rejected the rules: {result.stderr.strip()}"
+
+    def revert_script(self) -> str:
+        """Return shell commands that delete the table if it exists."""
+        return _REMOVE.format(table=self.name)
+
+    def apply(self, ruleset: str) -> None:
+        self._timer.run_guarded(_APPLY, stdin=ruleset.encode())
+
+    def packet_count(self) -> int:
+        """Return the number of matched packets, or 0 if the table does not exist."""
+        result = revert_timer.run_script(self._timer.node, _LIST, self.name)
+        return count_packets(result.stdout) if result.status == 0 else 0
+
+
+class PacketDropFault(NodeFault):
+    """Base class for faults that drop packets."""
+
+    required_programs: ClassVar[tuple[str, ...]] = ("nft",)
+    reverted_message: ClassVar[str] = "packets are no longer dropped"
+
+    @cached_property
+    def table(self) -> NftTable:
+        return NftTable(self.timer)
+
+    @abstractmethod
+    def rules(self) -> tuple[Sequence[str], Sequence[str]]:
+        """Return the match expressions for the incoming and the outgoing packets to drop.
+
+        Raises:
+            ValueError: an option has a malformed address.
+        """
+
+    def find_obstacle(self) -> str:
+        try:
+            if not any(self.rules()):
+                return "there are no addresses to block"
+            ruleset = self._ruleset()
+        except ValueError as error:
+            return str(error)
+        return self.table.find_obstacle(ruleset)
+
+    def revert_script(self) -> str:
+        return self.table.revert_script()
+
+    def inject(self) -> str:
+        self.table.apply(self._ruleset())
+        return f"{self.target} has the nftables table {self.table.name}"
+
+    def confirm(self) -> str:
+        packets = self.table.packet_count()
+        return f"{self.target} has dropped {packets} packets" if packets else ""
+
+    def _ruleset(self) -> str:
+        return render_ruleset(self.table.name, *self.rules(), ssh_port=int(self.query(_SSH_PORT_SCRIPT)))
+
+
+def split_host_port(endpoint: str) -> tuple[str, int]:
+    """Split ``10.0.0.2:6443`` or ``[2001:db8::1]:6443`` into address and port.
+
+    Raises:
+        ValueError: the endpoint is malformed.
+    """
+    host, _, port = endpoint.rpartition(":")
+    if not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise ValueError(f"expected an address with a port, got {endpoint!r}")
+    return str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))), int(port)
+
+
+class Isolate(PacketDropFault):
     """Drops traffic between a node and its peers.
 
     Options: ``peers``, the addresses and pod ranges of the other nodes.
@@ -40,10 +184,10 @@ class Isolate(nftables.PacketDropFault):
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
         peers = [str(peer) for peer in self.options.get("peers", ())]
-        return nftables.match_expressions("saddr", peers), nftables.match_expressions("daddr", peers)
+        return match_expressions("saddr", peers), match_expressions("daddr", peers)
 
 
-class IsolateFromApi(nftables.PacketDropFault):
+class IsolateFromApi(PacketDropFault):
     """Drops traffic between a node and the API servers.
 
     Options: ``servers``, the API endpoints, such as ``10.0.0.2:6443``.
@@ -61,14 +205,14 @@ class IsolateFromApi(nftables.PacketDropFault):
 
     def rules(self) -> tuple[Sequence[str], Sequence[str]]:
         incoming, outgoing = _connection_rules(self._servers())
-        from_servers = nftables.match_expressions("saddr", [host for host, _ in self._servers()])
+        from_servers = match_expressions("saddr", [host for host, _ in self._servers()])
         return [*incoming, *(f"{match} tcp dport {KUBELET_PORT}" for match in from_servers)], outgoing
 
     def _servers(self) -> list[tuple[str, int]]:
         return [split_host_port(str(endpoint)) for endpoint in self.options.get("servers", ())]
 
 
-class BlockClient(nftables.PacketDropFault):
+class BlockClient(PacketDropFault):
     """Drops traffic between a node and its current API server.
 
     Options: ``each_server``, the API endpoints per server: ``[["10.0.0.2:6443", "192.0.2.7:6443"], …]``.
@@ -113,6 +257,6 @@ def _parse_remote(address: str) -> HostPort | None:
 def _connection_rules(endpoints: Sequence[HostPort]) -> tuple[list[str], list[str]]:
     incoming, outgoing = [], []
     for host, port in endpoints:
-        incoming += [f"{match} tcp sport {port}" for match in nftables.match_expressions("saddr", [host])]
-        outgoing += [f"{match} tcp dport {port}" for match in nftables.match_expressions("daddr", [host])]
+        incoming += [f"{match} tcp sport {port}" for match in match_expressions("saddr", [host])]
+        outgoing += [f"{match} tcp dport {port}" for match in match_expressions("daddr", [host])]
     return incoming, outgoing

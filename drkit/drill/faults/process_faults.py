@@ -9,13 +9,20 @@
 
 from __future__ import annotations
 
+import hashlib
 import shlex
+import time
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.common.errors import FaultFailed
+from drkit.cluster.kube import fields
+from drkit.common import process
+from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.drill.faults.fault import NodeFault
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
     from drkit.drill.faults.fault import FaultContext
     from drkit.drill.resolved_scenario import Injection
 
@@ -75,7 +82,7 @@ _SIGNAL_SCRIPT = """
 echo "$2 $3 $1" >process
 kill -s "$1" "$2"
 """
-_REVERT_SCRIPT = (
+_RESUME_SCRIPT = (
     _SHELL_FUNCTIONS
     + """
 if [ -e process ]; then
@@ -89,11 +96,11 @@ for service in k3s.service k3s-agent.service; do
 done
 """
 )
-_CONFIRM_SCRIPT = """
+_PROCESS_STATE_SCRIPT = """
 if [ "$(start_time "$1")" != "$2" ]; then echo exited; else sed 's/.*) //' "/proc/$1/stat" | cut -c1; fi
 """
 K3S = "k3s"
-_RESOLVE = """
+_RESOLVE_UNIT_SCRIPT = """
 if [ "$1" = k3s ] && systemctl is-active --quiet k3s-agent; then echo k3s-agent; else echo "$1"; fi
 """
 _INVOCATION_ID = 'systemctl show --property=InvocationID --value "$1"'
@@ -101,6 +108,44 @@ _IS_ACTIVE = 'systemctl is-active --quiet "$1" && echo yes; exit 0'
 _START_UNIT_SCRIPT = """
 systemctl is-active --quiet {unit} || systemctl start --no-block {unit}
 """
+
+
+OLD_SUFFIX = ".old"
+_BLOCK_BYTES = 1024 * 1024
+_UPLOAD_SECONDS, _MARGIN_SECONDS = 1800.0, 60.0
+"""The binary (about 70 MB) is uploaded to all nodes before the first injection. Timers must allow for that."""
+_BINARY_PATH = 'readlink -f "$(command -v k3s)"'
+_CHECKSUM = 'sha256sum "$1" | cut -d" " -f1'
+_FREE_SPACE = 'df -B1 --output=avail "${1%/*}" | tail -n 1'
+_VERSION = '"$1" --version 2>/dev/null | head -n 1'
+_FIND_K3S_UNIT_SCRIPT = """
+for service in k3s k3s-agent; do if systemctl is-active --quiet "$service"; then echo "$service"; exit 0; fi; done
+exit 0
+"""
+_UNIT_STATE = 'systemctl is-active "$1"; exit 0'
+_START_SECONDS = 60.0
+"""How long to wait for k3s to report readiness. A crash-looping k3s never does."""
+_REPLACE_BINARY_SCRIPT = """
+program=$1 new=$2 old=$3 marker=$4 unit=$5
+umask 077
+mkdir -p "${marker%/*}" && printf '%s\\n' "$old" >"$marker" || exit 1
+[ -e "$old" ] || cp --preserve "$program" "$old" || exit 1
+if [ -e "$new" ]; then mv -f "$new" "$program" || exit 1; fi
+systemctl restart --no-block "$unit"
+"""
+RESTORE_BINARY_SCRIPT = """
+if [ -e "$old" ]; then
+    mv -f "$old" "${old%.drkit-drill-*}" || return 1
+    for service in k3s k3s-agent; do
+        if systemctl is-enabled --quiet "$service" 2>/dev/null; then
+            systemctl restart --no-block "$service" || return 1
+        fi
+    done
+fi
+rm -f "${old%.old}.new"
+rm -f "$marker"
+"""
+"""The body of a shell function that restores the binary ``$old`` and deletes its marker file."""
 
 
 class KillProcess(NodeFault):
@@ -126,7 +171,7 @@ class KillProcess(NodeFault):
         return f"it runs several {self._process} processes: {pids}" if len(processes) > 1 else ""
 
     def revert_script(self) -> str:
-        return _REVERT_SCRIPT
+        return _RESUME_SCRIPT
 
     def inject(self) -> str:
         processes = self._find_processes()
@@ -140,7 +185,7 @@ class KillProcess(NodeFault):
     def confirm(self) -> str:
         if self._victim is None:
             return ""
-        state = self.query(_SHELL_FUNCTIONS + _CONFIRM_SCRIPT, *self._victim)
+        state = self.query(_SHELL_FUNCTIONS + _PROCESS_STATE_SCRIPT, *self._victim)
         if self._signal == _STOP:
             return f"{self._process} (process {self._victim[0]}) is stopped" if state in {"T", "t"} else ""
         return f"{self._process} (process {self._victim[0]}) has exited" if state in {"exited", "Z"} else ""
@@ -188,5 +233,127 @@ class RestartService(NodeFault):
 
     def _resolve_unit(self) -> str:
         # Cached, because neither unit is active during the restart.
-        self._unit = self._unit or self.query(_RESOLVE, self._requested_unit)
+        self._unit = self._unit or self.query(_RESOLVE_UNIT_SCRIPT, self._requested_unit)
         return self._unit
+
+
+class UpgradeK3s(NodeFault):
+    """Upgrades a node to ``FaultContext.k3s_binary``."""
+
+    required_programs: ClassVar[tuple[str, ...]] = ("k3s", "sha256sum", "readlink", "df")
+    reverted_message: ClassVar[str] = "the previous k3s was restored"
+    survives_reboot: ClassVar[bool] = True
+
+    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
+        super().__init__(injection, context, number)
+        self._duration = injection.lasts
+        self._program = self._unit = ""
+        self._previous_invocation: str | None = None
+
+    def find_obstacle(self) -> str:
+        binary = self.context.k3s_binary
+        if binary is None:
+            return "no k3s binary to upgrade to: set drills.k3s_binary"
+        if not binary.is_file():
+            return f"there is no file {binary}"
+        if not self._k3s_unit():
+            return "k3s is not running"
+        if self.query(_CHECKSUM, self._binary_path()) == _sha256(binary):
+            return f"it already runs the k3s in {binary}"
+        if int(self.query(_FREE_SPACE, self._binary_path())) < 2 * binary.stat().st_size:
+            return "not enough disk space for a second k3s binary"
+        return ""
+
+    def arm(self, seconds: float) -> str:
+        """Arm the revert, upload the new binary, and check its version on the node."""
+        binary = self.context.k3s_binary
+        if binary is None:
+            raise FaultFailed("no k3s binary to upgrade to: set drills.k3s_binary")
+        self._k3s_unit()
+        location = super().arm(seconds + _UPLOAD_SECONDS)
+        new = f"{self._staging_prefix()}.new"
+        self.node.send(new, _read_blocks(binary), size=binary.stat().st_size, sha256=_sha256(binary), mode=0o755)
+        obstacle = upgrade_obstacle(*(self.query(_VERSION, path) for path in (self._binary_path(), new)))
+        if obstacle:
+            raise PreflightFailed(
+                f"upgrade-k3s of {self.target}: {obstacle}",
+                "set drills.k3s_binary to a later patch release of the same minor version, for the nodes' architecture",
+            )
+        return location
+
+    def revert_script(self) -> str:
+        return f"old={self._staging_prefix()}{OLD_SUFFIX} marker={self.marker_path}\n{RESTORE_BINARY_SCRIPT}"
+
+    def inject(self) -> str:
+        unit = self._k3s_unit()
+        if self._previous_invocation is None:
+            self._previous_invocation = self.query(_INVOCATION_ID, unit)
+        prefix = self._staging_prefix()
+        if self.timer.is_armed():
+            super().arm(self._duration + _MARGIN_SECONDS)
+        self.timer.run_guarded(
+            _REPLACE_BINARY_SCRIPT,
+            self._binary_path(),
+            f"{prefix}.new",
+            f"{prefix}{OLD_SUFFIX}",
+            self.marker_path,
+            unit,
+        )
+        deadline = time.monotonic() + _START_SECONDS
+        while not self._is_up() and time.monotonic() < deadline:
+            process.pause(1.0)
+            process.check_interrupt()
+        return f"{self._binary_path()} was replaced, and systemd is restarting {unit}"
+
+    def confirm(self) -> str:
+        if self._previous_invocation is None or not self._has_restarted():
+            return ""
+        version = self.query('k3s --version | head -n 1; [ -e "$1" ]', f"{self._staging_prefix()}{OLD_SUFFIX}")
+        return f"{self._unit} was restarted: {version}"
+
+    def _is_up(self) -> bool:
+        try:
+            return self._has_restarted()
+        except DrkitError:  # the node may be briefly unreachable while k3s restarts
+            return False
+
+    def _has_restarted(self) -> bool:
+        new_invocation = self.query(_INVOCATION_ID, self._unit) != self._previous_invocation
+        return new_invocation and self.query(_UNIT_STATE, self._unit) == "active"
+
+    def _binary_path(self) -> str:
+        self._program = self._program or self.query(_BINARY_PATH)
+        return self._program
+
+    def _staging_prefix(self) -> str:
+        return f"{self._binary_path()}.{self.timer.unit}"
+
+    def _k3s_unit(self) -> str:
+        # Cached, because no unit is active during the restart.
+        self._unit = self._unit or self.query(_FIND_K3S_UNIT_SCRIPT)
+        return self._unit
+
+
+def upgrade_obstacle(current: str, candidate: str) -> str:
+    """Return why a temporary upgrade is unsafe, or an empty string.
+
+    The revert is a downgrade. Kubernetes supports that only within a minor release, and etcd does not start after a
+    minor downgrade. Both arguments are the first line of ``k3s --version``.
+    """
+    old, new = (fields.parse_version(line.removeprefix("k3s version ")) for line in (current, candidate))
+    if new is None:
+        return "the given binary does not run on the node: wrong architecture, or not k3s"
+    if old is not None and old[:2] != new[:2]:
+        return f"cannot revert from {candidate} to {current}: downgrades across a minor release are not supported"
+    return ""
+
+
+def _read_blocks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while block := file.read(_BLOCK_BYTES):
+            yield block
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.drill.faults import nftables, revert_timer
+from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import NodeFault
+from drkit.drill.faults.network_partitions import NftTable, match_expressions, render_ruleset
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -153,7 +154,7 @@ class NftPacketLoss:
 
     def __init__(self, timer: RevertTimer, impairment: NetworkImpairment) -> None:
         self._node, self._impairment = timer.node, impairment
-        self._table = nftables.NftTable(timer)
+        self._table = NftTable(timer)
 
     def find_obstacle(self) -> str:
         return self._table.find_obstacle(self._ruleset())
@@ -173,10 +174,8 @@ class NftPacketLoss:
         threshold = round(self._impairment.loss_percent * _RANDOM_RANGE / 100)
         sample = f" numgen random mod {_RANDOM_RANGE} < {max(1, threshold)}" if threshold < _RANDOM_RANGE else ""
         networks = self._impairment.networks
-        destinations = nftables.match_expressions("daddr", networks) if networks else ['oifname != "lo"']
-        return nftables.render_ruleset(
-            self._table.name, (), [f"{match}{sample}" for match in destinations], ssh_port=None
-        )
+        destinations = match_expressions("daddr", networks) if networks else ['oifname != "lo"']
+        return render_ruleset(self._table.name, (), [f"{match}{sample}" for match in destinations], ssh_port=None)
 
 
 class Netem:

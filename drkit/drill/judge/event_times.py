@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from drkit.common.clock import parse_timestamp
-from drkit.drill.judge.findings import exceeded, invalid, note
 from drkit.drill.record import (
     ACKNOWLEDGED,
     BACKUP_ENDED,
     CONFIRMED,
     NEW_PRIMARY,
     NOTHING_TO_REVERT,
+    PATCHES_CHECKED,
     POD_CREATED,
     POD_READY,
     REVERTED,
@@ -23,14 +23,13 @@ from drkit.drill.record import (
     WATCH_ERROR,
     WITHIN,
 )
-from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
-from drkit.drill.verdict import FaultTimes, Milestone
+from drkit.drill.resolved_scenario import BACKUP, PATCHES_KEPT, PROMOTED, RESCHEDULED
+from drkit.drill.verdict import FaultTimes, Milestone, PatchSurvival, VerdictFinding, exceeded, invalid, note
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from datetime import datetime
 
-    from drkit.drill.judge.findings import VerdictFinding
     from drkit.drill.record import BeginEntry, ClusterEvent, FaultPhase
     from drkit.drill.resolved_scenario import Drill
 
@@ -204,11 +203,11 @@ def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: Fa
 
 
 def list_recoveries(
-    promoted: Sequence[TimedEvent], moved: Sequence[TimedEvent], faults: FaultHistory
+    promoted: Sequence[TimedEvent], rescheduled: Sequence[TimedEvent], faults: FaultHistory
 ) -> list[Milestone]:
     """Return promotions and reschedulings in chronological order, each timed from the preceding fault."""
     recoveries = [(timed.at, PROMOTED, str(timed.event.details.get("to") or timed.event.subject)) for timed in promoted]
-    recoveries += [(timed.at, RESCHEDULED, timed.event.subject) for timed in moved]
+    recoveries += [(timed.at, RESCHEDULED, timed.event.subject) for timed in rescheduled]
     return [
         Milestone(kind, subject, at, round(at - sent, 6))
         for at, kind, subject in sorted(recoveries)
@@ -253,3 +252,39 @@ def workload_of(event: ClusterEvent) -> str:
     namespace, _, name = event.subject.rpartition("/")
     owner = event.details.get("owner") or _POD_NAME_SUFFIX.sub("", name)
     return f"{namespace}/{owner}"
+
+
+def read_patch_status(events: Iterable[ClusterEvent]) -> PatchSurvival | None:
+    """Return the last recorded state of the declared patches, if any."""
+    reports = [event for event in events if event.type == PATCHES_CHECKED]
+    if not reports:
+        return None
+    details = reports[-1].details
+    return PatchSurvival(
+        _parse_count(details.get("declared")),
+        _parse_count(details.get("before")),
+        str(details.get("lost", "")),
+        str(details.get("message", "")),
+    )
+
+
+def _parse_count(text: object) -> int:
+    return int(text) if isinstance(text, str) and text.isdecimal() else 0
+
+
+def check_patches(drill: Drill, status: PatchSurvival | None) -> Iterator[VerdictFinding]:
+    """Yield findings about lost patches, if the scenario requires the patches to survive."""
+    if PATCHES_KEPT not in drill.hold:
+        return
+    if status is None or status.error:
+        reason = f": {status.error}" if status else ""
+        yield invalid(f"cannot determine whether the patches were kept{reason}")
+    elif status.lost:
+        yield exceeded(f"patches were lost: {status.lost}; run drkit harden to apply them again")
+    elif not status.declared:
+        yield note("no patches are declared, so none were checked")
+    if status is not None and status.before < status.declared:
+        missing = status.declared - status.before
+        yield note(
+            f"{missing} of {status.declared} declared patches were missing before the drill: drkit harden --plan"
+        )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from drkit.drill.record import FAILED, UNKNOWN
 from drkit.drill.resolved_scenario import CONTROL, series_name
-from drkit.drill.verdict import Outage, ProbeSeries
+from drkit.drill.verdict import Outage, ProbeSeries, VerdictFinding, exceeded, format_seconds, note
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -265,3 +265,38 @@ def _parse_prediction(data: object) -> tuple[float | None, float | None]:
     if not isinstance(seconds, int | float):
         return None, None
     return float(seconds), float(error) if isinstance(error, int | float) else None
+
+
+def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
+    """Yield findings if a series exceeded its window or came within the measurement error of it."""
+    if series.beyond is None or series.window is None:
+        return
+    allowed = format_seconds(series.window)
+    ended = [outage for outage in series.outages if outage.first_success is not None]
+    ongoing = next((outage for outage in series.outages if outage.first_success is None), None)
+    if ongoing is not None:
+        yield exceeded(
+            f"{name} was still down when the probes stopped, after {format_seconds(ongoing.seconds)}"
+            f" ± {format_seconds(ongoing.error)}; its window is {allowed}"
+        )
+    too_long = [outage for outage in ended if outage.observed_seconds > series.window]
+    if too_long:
+        worst = max(too_long, key=lambda outage: outage.observed_seconds)
+        qualifier = "at least " if worst.unobserved else ""
+        others = f"; {len(too_long) - 1} more of its outages were too long" if len(too_long) > 1 else ""
+        yield exceeded(
+            f"{name} was down for {format_seconds(worst.seconds)} ± {format_seconds(worst.error)},"
+            f" {qualifier}{format_seconds(worst.observed_seconds - series.window)} "
+            f"more than its window of {allowed}{others}"
+        )
+    borderline = [outage for outage in ended if series.window and abs(outage.seconds - series.window) < outage.error]
+    if borderline:
+        yield note(
+            f"{name}: {format_seconds(borderline[0].seconds)} is closer to the window of {allowed} than"
+            f" ± {format_seconds(borderline[0].error)}: the result is inconclusive, use a shorter probe interval"
+        )
+    total = sum(outage.seconds for outage in series.outages)
+    if not too_long and ongoing is None and total > series.window:
+        yield note(
+            f"{name} kept its window each time, but was down {len(series.outages)} times for {format_seconds(total)}"
+        )

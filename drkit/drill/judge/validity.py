@@ -9,21 +9,20 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from drkit.drill.judge.entries import SentRequest
-from drkit.drill.judge.findings import format_count, format_seconds, invalid, note
 from drkit.drill.judge.outages import LATE_SECONDS, percentile
 from drkit.drill.record import BEFORE, DONE
 from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED
+from drkit.drill.verdict import format_count, format_seconds, invalid, note
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from drkit.drill.judge.entries import GroupedEntries, UnsentRequest
     from drkit.drill.judge.event_times import FaultHistory
-    from drkit.drill.judge.findings import VerdictFinding
     from drkit.drill.judge.outages import ExpectedSeries
     from drkit.drill.record import SteadyStateCheck
     from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.verdict import Outage
+    from drkit.drill.verdict import Outage, VerdictFinding
 
 
 _CPU_BUDGET_CORES = 0.5

@@ -8,18 +8,17 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.text_format import join_truncated
-from drkit.drill.judge.findings import exceeded, format_count, format_seconds, invalid, lost, note
 from drkit.drill.record import FAILED, OK, UNKNOWN
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
-from drkit.drill.verdict import WriteSummary
+from drkit.drill.verdict import WriteSummary, exceeded, format_count, format_seconds, invalid, lost, note
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from drkit.drill.judge.entries import GroupedEntries, WriteAttempt
-    from drkit.drill.judge.findings import VerdictFinding
     from drkit.drill.record import InstanceRows
     from drkit.drill.resolved_scenario import Drill
+    from drkit.drill.verdict import VerdictFinding
 
 
 PRIMARY = "primary"

@@ -66,7 +66,7 @@ class TcpRequest:
 
 @dataclass(frozen=True)
 class SqlRequest:
-    """A statement on the PostgreSQL table defined in ``drkit.drill.probes.write_ledger``.
+    """A statement on the PostgreSQL table defined in ``drkit.drill.probes.probe_database``.
 
     Attributes:
         run: the drill's id, stored in each row.

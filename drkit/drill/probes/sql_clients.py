@@ -12,8 +12,8 @@ import psycopg
 from psycopg import waiting
 
 from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, sanitize_reason
+from drkit.drill.probes.probe_database import TABLE
 from drkit.drill.probes.prober_config import ProbeAddress
-from drkit.drill.probes.write_ledger import TABLE
 from drkit.postgres import connection
 from drkit.postgres.sql_session import quote_literal
 

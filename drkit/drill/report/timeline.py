@@ -13,7 +13,7 @@ from drkit.common.html import TimeAxis
 from drkit.common.text_format import escape_html
 from drkit.drill import record
 from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult
-from drkit.drill.report import timeline_rows, wording
+from drkit.drill.report import timeline_rows, verdict_text
 from drkit.drill.report.timeline_rows import CHAR_WIDTH, TimelineRow, render_row, truncate_label
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ def render_timeline(verdict: Verdict, entries: Sequence[RecordEntry]) -> str:
 class _Timeline:
     def __init__(self, verdict: Verdict, entries: Sequence[RecordEntry]) -> None:
         self._verdict = verdict
-        self._origin = wording.time_origin(verdict.faults)
+        self._origin = verdict_text.time_origin(verdict.faults)
         self._end = _chart_end(verdict, entries)
         self._axis = TimeAxis([ChartSpan(-self._origin, self._end)], LEFT, RIGHT)
         events = [entry for entry in entries if isinstance(entry, ClusterEvent)]
@@ -179,7 +179,7 @@ class _Timeline:
         )
         yield f'<title id="timeline-title">Timeline of the drill {escape_html(self._verdict.scenario)}</title>'
         yield (
-            f'<desc id="timeline-text">{escape_html(wording.verdict_headline(self._verdict))}. '
+            f'<desc id="timeline-text">{escape_html(verdict_text.verdict_headline(self._verdict))}. '
             f"{len(self._rows)} strips over {self._end:.0f} seconds; the same figures are in the tables below.</desc>"
         )
         yield from self._bands()
@@ -234,7 +234,7 @@ class _Timeline:
         ):
             if at is not None:
                 path = shape.format(x=f"{self._x(at):.1f}", y=f"{y + 11:g}")
-                tooltip = escape_html(f"{name}: {phase} {wording.format_offset(at, self._origin)}")
+                tooltip = escape_html(f"{name}: {phase} {verdict_text.format_offset(at, self._origin)}")
                 yield f'<path class="phase {phase}" d="{path}"><title>{tooltip}</title></path>'
         lasted = f"for {(self._end if fault.reverted is None else fault.reverted) - fault.sent:.1f} s"
         label = lasted if fault.reverted is not None else "not reverted"
@@ -258,7 +258,8 @@ class _Timeline:
 
 def _describe_event(event: ClusterEvent, origin: float) -> str:
     details = ", ".join(f"{key} {value}" for key, value in event.details.items())
-    return f"{wording.format_offset(event.at, origin)} {event.subject} {event.type}{f' ({details})' if details else ''}"
+    text = f"{verdict_text.format_offset(event.at, origin)} {event.subject} {event.type}"
+    return f"{text} ({details})" if details else text
 
 
 def _chart_end(verdict: Verdict, entries: Sequence[RecordEntry]) -> float:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common.text_format import escape_html
 from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ProbeResult, SkippedRequest
-from drkit.drill.report import wording
+from drkit.drill.report import verdict_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -143,24 +143,24 @@ class _RowRenderer:
 
     def _label(self) -> Iterator[str]:
         series, y = self._series, self._top
-        name = wording.series_label(series)
+        name = verdict_text.series_label(series)
         label = truncate_label(name)
         title = escape_html(f"{name}\n{series.kind}, every {series.every:g} s\n{series.where}")
         yield f'<text class="label" x="{_MARGIN:g}" y="{y + 28:g}">{escape_html(label)}<title>{title}</title></text>'
         target = escape_html(truncate_label(series.where))
         yield f'<text class="tick" x="{_MARGIN:g}" y="{y + 44:g}">{target}</text>'
-        outage = wording.longest_outage(series)
-        longest = "no outage" if outage is None else wording.format_measurement(outage.seconds, outage.error)
+        outage = verdict_text.longest_outage(series)
+        longest = "no outage" if outage is None else verdict_text.format_measurement(outage.seconds, outage.error)
         longest = longest if outage is None or outage.first_success is not None else f"≥ {outage.seconds:.1f} s"
         css_class = "" if series.beyond is None else " good" if series.beyond <= 0 else " bad"
         yield f'<text class="figure" x="{_FIGURES_X:g}" y="{y + 28:g}" text-anchor="end">{longest}</text>'
-        margin = wording.format_margin(series)
+        margin = verdict_text.format_margin(series)
         yield f'<text class="tick{css_class}" x="{_FIGURES_X:g}" y="{y + 44:g}" text-anchor="end">{margin}</text>'
 
     def _strip(self) -> Iterator[str]:
         left, right = self._plot
         base = self._top + _STRIP_BASE
-        tooltip = f"{wording.series_label(self._series)}: {wording.format_failures(self._series)} failed"
+        tooltip = f"{verdict_text.series_label(self._series)}: {verdict_text.format_failures(self._series)} failed"
         yield f'<g class="strip"><title>{escape_html(tooltip)}</title>'
         yield (
             f'<rect class="ground" x="{left:g}" y="{base - _STRIP_HEIGHT:g}" '
@@ -193,7 +193,7 @@ class _RowRenderer:
         if path:
             series = self._series
             median, p99 = (
-                wording.format_latency(series, seconds) for seconds in (series.latency_p50, series.latency_p99)
+                verdict_text.format_latency(series, seconds) for seconds in (series.latency_p50, series.latency_p99)
             )
             tooltip = f"latency of successes: median {median}, 99th percentile {p99}"
             yield f'<path class="latency" d="{"".join(path)}"><title>{tooltip}</title></path>'
@@ -215,8 +215,8 @@ class _RowRenderer:
             ("first success", outage.first_success),
         )
         lines = [
-            f"{wording.series_label(self._series)}: down for {wording.format_outage(outage)}",
-            ", ".join(f"{label} {wording.format_offset(at, self._origin)}" for label, at in moments),
+            f"{verdict_text.series_label(self._series)}: down for {verdict_text.format_outage(outage)}",
+            ", ".join(f"{label} {verdict_text.format_offset(at, self._origin)}" for label, at in moments),
             f"{outage.failed} of {outage.sent} failed; {outage.flapped} succeeded during the outage",
             self._requests.summarize_errors(outage.first_failure, end),
         ]
@@ -246,7 +246,7 @@ class _RowRenderer:
         """Label the outages with their durations where there is room, longest first."""
         occupied = [self._ruler_span(outage) for outage in self._series.outages]
         for outage in sorted(self._series.outages, key=lambda outage: -outage.seconds):
-            text = wording.format_outage_with_window(self._series, outage)
+            text = verdict_text.format_outage_with_window(self._series, outage)
             left, right = self._ruler_span(outage)
             width = CHAR_WIDTH * len(text)
             for anchor, at, span in (

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.html import html_document, html_figures, html_list, html_table
 from drkit.common.text_format import escape_html, format_table, printable
-from drkit.drill.report import wording
+from drkit.drill.report import verdict_text
 from drkit.drill.report.timeline_rows import truncate_label
 from drkit.drill.verdict import OUTCOMES, stand_in_caveat
 
@@ -79,7 +79,7 @@ class TrendLine:
     at_least: bool = False
 
     def format_seconds(self, seconds: float | None) -> str:
-        return wording.NO_VALUE if seconds is None else f"{'≥ ' if self.at_least else ''}{seconds:.1f} s"
+        return verdict_text.NO_VALUE if seconds is None else f"{'≥ ' if self.at_least else ''}{seconds:.1f} s"
 
 
 @dataclass(frozen=True)
@@ -116,13 +116,13 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
     judged = [
         (index, series) for index, verdict in enumerate(runs) for series in verdict.series if series.window is not None
     ]
-    names = dict.fromkeys(wording.series_label(series) for _, series in judged)
+    names = dict.fromkeys(verdict_text.series_label(series) for _, series in judged)
     lines = []
     for name in names:
         points = [
             _build_point(index, series, valid=runs[index].is_valid)
             for index, series in judged
-            if wording.series_label(series) == name
+            if verdict_text.series_label(series) == name
         ]
         lines.append(_build_line(name, points))
     return Trend(
@@ -136,7 +136,7 @@ def build_trend(scenario: str, verdicts: Iterable[Verdict]) -> Trend:
 
 
 def _build_point(index: int, series: ProbeSeries, *, valid: bool) -> TrendPoint:
-    outage = wording.longest_outage(series)
+    outage = verdict_text.longest_outage(series)
     ended = outage is None or outage.first_success is not None
     error, within_window = (outage.error if outage else 0.0), (series.beyond or 0.0) <= 0
     return TrendPoint(index, series.longest, error, series.window, ended, within_window, valid)
@@ -159,7 +159,7 @@ def render_trend(trend: Trend) -> list[str]:
     rows += [
         ["median", "", *(line.format_seconds(line.median) for line in trend.lines)],
         ["worst", "", *(line.format_seconds(line.worst) for line in trend.lines)],
-        ["window", "", *(wording.format_window(line.points[-1].window) for line in trend.lines)],
+        ["window", "", *(verdict_text.format_window(line.points[-1].window) for line in trend.lines)],
     ]
     title = f"{trend.scenario} on {trend.cluster}: {trend_headline(trend)}"
     return [printable(title), *map(printable, trend_notes(trend)), "", *format_table(headings, rows)]
@@ -174,7 +174,7 @@ def trend_notes(trend: Trend) -> list[str]:
 def _text_cell(line: TrendLine, index: int) -> str:
     point = next((point for point in line.points if point.run_index == index), None)
     if point is None:
-        return wording.NO_VALUE
+        return verdict_text.NO_VALUE
     return format_point(point) + ("" if point.within_window else " exceeded")
 
 
@@ -182,7 +182,7 @@ def format_point(point: TrendPoint) -> str:
     """Format the outage duration of one point."""
     if not point.seconds:
         return "no outage"
-    return wording.format_measurement(point.seconds, point.error) if point.ended else f"≥ {point.seconds:.1f} s"
+    return verdict_text.format_measurement(point.seconds, point.error) if point.ended else f"≥ {point.seconds:.1f} s"
 
 
 def trend_headline(trend: Trend) -> str:
@@ -226,7 +226,7 @@ def _format_start(run: TrendRun) -> str:
 
 
 def _html_cell(line: TrendLine, index: int) -> str:
-    return next((format_point(point) for point in line.points if point.run_index == index), wording.NO_VALUE)
+    return next((format_point(point) for point in line.points if point.run_index == index), verdict_text.NO_VALUE)
 
 
 def _draw_chart(line: TrendLine, runs: Sequence[TrendRun], number: int) -> Iterator[str]:
@@ -260,7 +260,7 @@ def _draw_label(line: TrendLine) -> Iterator[str]:
         y = 66 + 20 * row
         yield f'<text class="tick" x="16" y="{y}">{label}</text>'
         yield f'<text class="figure" x="72" y="{y}">{line.format_seconds(seconds)}</text>'
-    window = wording.format_window(line.points[-1].window)
+    window = verdict_text.format_window(line.points[-1].window)
     yield f'<text class="tick" x="16" y="106">window</text><text class="figure" x="72" y="106">{window}</text>'
     yield f'<text class="tick" x="16" y="132">of the last {line.recent_runs}</text>'
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.common.html import TimeAxis, html_document, html_figures, html_list, html_table
 from drkit.common.text_format import escape_html, format_duration
 from drkit.drill.record import FAILED, NEW_PRIMARY, OK, SESSION_BUSY, SKIPPED, UNKNOWN, BeginEntry, ClusterEvent
-from drkit.drill.report import timeline, wording
+from drkit.drill.report import timeline, verdict_text
 from drkit.drill.report.timeline import LEFT, RIGHT, WIDTH, ChartSpan
 from drkit.drill.report.timeline_rows import CHAR_WIDTH, truncate_label
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST, OTHER, PARTS
@@ -37,7 +37,7 @@ def render_verdict_page(verdict: Verdict, entries: Sequence[RecordEntry]) -> str
 class _Page:
     def __init__(self, verdict: Verdict, entries: Sequence[RecordEntry]) -> None:
         self._verdict, self._entries = verdict, entries
-        self._origin = wording.time_origin(verdict.faults)
+        self._origin = verdict_text.time_origin(verdict.faults)
         predicted: Mapping[str, Any] = next((entry.predicted for entry in entries if isinstance(entry, BeginEntry)), {})
         self._breakdowns = build_breakdowns(verdict, predicted)
 
@@ -54,13 +54,13 @@ class _Page:
 
     def _head(self) -> Iterator[str]:
         verdict = self._verdict
-        outcome, _, summary = wording.verdict_headline(verdict).partition(": ")
+        outcome, _, summary = verdict_text.verdict_headline(verdict).partition(": ")
         headline = f"<strong>{escape_html(outcome)}</strong> <span>{escape_html(summary)}</span>"
         yield f'<p class="verdict {OUTCOME_CLASSES[verdict.outcome]}">{headline}</p>'
         if len(verdict.reasons) > 1:
             reasons = "".join(f"<li>{escape_html(reason)}</li>" for reason in verdict.reasons)
             yield f'<ul class="remarks">{reasons}</ul>'
-        faults = ", then ".join(f"{fault.fault} {fault.target}" for fault in verdict.faults) or wording.NO_VALUE
+        faults = ", then ".join(f"{fault.fault} {fault.target}" for fault in verdict.faults) or verdict_text.NO_VALUE
         yield html_figures(
             (
                 ("scenario", verdict.scenario, "small"),
@@ -92,14 +92,14 @@ class _Page:
         numeric_columns = ("window", "longest outage", "", "predicted", "failed", "p50", "p99")
         rows = [
             (
-                wording.series_label(series),
-                wording.format_window(series.window),
-                wording.format_outage(wording.longest_outage(series)),
-                wording.format_margin(series),
-                wording.format_prediction(series),
-                wording.format_failures(series),
-                wording.format_latency(series, series.latency_p50),
-                wording.format_latency(series, series.latency_p99),
+                verdict_text.series_label(series),
+                verdict_text.format_window(series.window),
+                verdict_text.format_outage(verdict_text.longest_outage(series)),
+                verdict_text.format_margin(series),
+                verdict_text.format_prediction(series),
+                verdict_text.format_failures(series),
+                verdict_text.format_latency(series, series.latency_p50),
+                verdict_text.format_latency(series, series.latency_p99),
             )
             for series in self._verdict.series
         ]
@@ -121,7 +121,7 @@ class _Page:
         yield "</ul></figcaption>\n</figure>"
         rows = [
             (
-                wording.series_label(breakdown.series),
+                verdict_text.series_label(breakdown.series),
                 segment.name,
                 f"{segment.ended - segment.began:.1f} s",
                 segment.evidence,
@@ -136,14 +136,14 @@ class _Page:
     def _requirements(self) -> Iterator[str]:
         rows = [
             (requirement.name, "yes" if requirement.met else "no", requirement.evidence)
-            for requirement in wording.list_requirements(self._verdict)
+            for requirement in verdict_text.list_requirements(self._verdict)
             if requirement.seconds is None
         ]
         if rows:
             yield from html_table("Requirements", (("requirement", 0), ("met", 0), ("evidence", 0)), rows)
         elif self._verdict.recoveries:
             yield from html_list(
-                "Recovery events", [wording.describe_recovery(recovery) for recovery in self._verdict.recoveries]
+                "Recovery events", [verdict_text.describe_recovery(recovery) for recovery in self._verdict.recoveries]
             )
 
     def _faults(self) -> Iterator[str]:
@@ -152,7 +152,7 @@ class _Page:
                 fault.fault,
                 fault.target,
                 *(
-                    wording.format_offset(at, self._origin)
+                    verdict_text.format_offset(at, self._origin)
                     for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)
                 ),
                 fault.message,
@@ -163,7 +163,7 @@ class _Page:
         yield from html_table("Faults", (("fault", 0), ("target", 0), *time_columns, ("message", 0)), rows)
 
     def _ledgers(self) -> Iterator[str]:
-        rows = [(ledger.probe, "; ".join(wording.describe_ledger(ledger))) for ledger in self._verdict.ledgers]
+        rows = [(ledger.probe, "; ".join(verdict_text.describe_ledger(ledger))) for ledger in self._verdict.ledgers]
         if rows:
             yield from html_table("Writes", (("probe", 0), ("result", 0)), rows)
 
@@ -171,7 +171,7 @@ class _Page:
         events = [entry for entry in self._entries if isinstance(entry, ClusterEvent)]
         rows = [
             (
-                wording.format_offset(event.at, self._origin),
+                verdict_text.format_offset(event.at, self._origin),
                 event.subject,
                 event.type,
                 ", ".join(f"{key} {value}" for key, value in event.details.items()),
@@ -213,7 +213,7 @@ def build_breakdowns(verdict: Verdict, predicted: Mapping[str, Any]) -> list[Out
     """Return a breakdown of each series' longest outage. ``predicted`` comes from the begin entry."""
     breakdowns = []
     for series in verdict.series:
-        outage = wording.longest_outage(series)
+        outage = verdict_text.longest_outage(series)
         if outage is not None and outage.parts:
             began = outage.first_failure
             measured = [
@@ -277,14 +277,14 @@ def _draw_chart(breakdowns: Sequence[OutageBreakdown]) -> Iterator[str]:
 
 def _draw_breakdown(breakdown: OutageBreakdown, axis: TimeAxis, y: float) -> Iterator[str]:
     series = breakdown.series
-    name = wording.series_label(series)
+    name = verdict_text.series_label(series)
     yield (
         f'<text class="label" x="16" y="{y + 26:g}">{escape_html(truncate_label(name))}<title>'
         f"{escape_html(name)}</title></text>"
     )
     yield (
         f'<text class="figure" x="{WIDTH - 16:g}" y="{y + 26:g}" text-anchor="end">'
-        f"{wording.format_measurement(breakdown.series.longest, breakdown.error)}</text>"
+        f"{verdict_text.format_measurement(breakdown.series.longest, breakdown.error)}</text>"
     )
     yield from _draw_bar(breakdown.measured, axis, y + 11, _BAR_HEIGHT)
     if series.predicted is None:
@@ -293,7 +293,7 @@ def _draw_breakdown(breakdown: OutageBreakdown, axis: TimeAxis, y: float) -> Ite
     yield f'<text class="tick" x="16" y="{low + 10:g}">predicted</text>'
     yield (
         f'<text class="tick" x="{WIDTH - 16:g}" y="{low + 10:g}" text-anchor="end">'
-        f"{wording.format_prediction(series)}</text>"
+        f"{verdict_text.format_prediction(series)}</text>"
     )
     yield from _draw_bar(breakdown.predicted, axis, low, _THIN_BAR_HEIGHT)
     error = series.predicted_error or 0.0

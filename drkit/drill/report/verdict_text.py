@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.text_format import first_lines, format_duration, format_table, printable
-from drkit.drill.report import wording
-from drkit.drill.verdict import EXIT_CODES, INVALID, OUTCOMES
+from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, series_name
+from drkit.drill.verdict import EXCEEDED, EXIT_CODES, INVALID, KEPT, LOST, OUTCOMES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from drkit.drill.verdict import ProbeSeries, Verdict, WriteSummary
+    from drkit.drill.verdict import FaultTimes, Milestone, Outage, ProbeSeries, Verdict, WriteSummary
 
 
 _SUMMARY_REMARKS = 3
 _PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99", "PREDICTED")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
+
+
+NO_VALUE = "–"
+_TWO_DIGIT_ERROR_LIMIT = 0.095
+_MAX_LISTED_RANGES = 5
 
 
 @dataclass(frozen=True)
@@ -63,14 +69,11 @@ def render_suite(suite: SuiteResult) -> list[str]:
             printable(verdict.scenario),
             verdict.outcome,
             format_duration(verdict.ended),
-            wording.verdict_headline(verdict).partition(": ")[2],
+            verdict_headline(verdict).partition(": ")[2],
         ]
         for verdict in suite.verdicts
     ]
-    rows += [
-        [printable(skipped.scenario), "not run", wording.NO_VALUE, printable(skipped.reason)]
-        for skipped in suite.not_run
-    ]
+    rows += [[printable(skipped.scenario), "not run", NO_VALUE, printable(skipped.reason)] for skipped in suite.not_run]
     return [_suite_headline(suite), "", *format_table(("SCENARIO", "VERDICT", "TOOK", "REASON"), rows)]
 
 
@@ -88,7 +91,7 @@ def render_verdict_summary(verdict: Verdict) -> list[str]:
     """Return a report for one screen: the verdict, each probe's outage against its window, and the main cause."""
     remarks = [f"because {printable(reason)}" for reason in _more_reasons(verdict)]
     return [
-        wording.verdict_headline(verdict),
+        verdict_headline(verdict),
         printable(f"drill {verdict.run} on {verdict.cluster}"),
         "",
         *format_table(_PROBE_HEADINGS[:4], [_probe_row(series)[:4] for series in verdict.series]),
@@ -102,20 +105,20 @@ def _main_cause(verdict: Verdict) -> Iterator[str]:
     """Yield the longest part of the outage that did worst against its window."""
     down = [series for series in verdict.series if series.outages]
     worst = max(down, key=lambda series: (series.beyond is not None, series.beyond, series.longest), default=None)
-    if worst is not None and (outage := wording.longest_outage(worst)):
+    if worst is not None and (outage := longest_outage(worst)):
         part = max(outage.parts, key=lambda part: part.seconds, default=None)
         cause = (
             "not explained"
             if part is None
             else f"{part.name}, {part.seconds:.1f} s: {part.evidence}".removesuffix(": ")
         )
-        yield printable(f"main cause for {wording.series_label(worst)}: {cause}")
+        yield printable(f"main cause for {series_label(worst)}: {cause}")
 
 
 def render_verdict(verdict: Verdict) -> list[str]:
     """Return the lines that summarize a drill, starting with the verdict."""
     lines = [
-        wording.verdict_headline(verdict),
+        verdict_headline(verdict),
         *(f"  because {printable(reason)}" for reason in _more_reasons(verdict)),
     ]
     lines += [printable(f"drill {verdict.run} on {verdict.cluster}: {verdict.title}"), ""]
@@ -139,24 +142,24 @@ def _more_reasons(verdict: Verdict) -> Sequence[str]:
 
 def _probe_row(series: ProbeSeries) -> list[str]:
     return [
-        printable(wording.series_label(series)),
-        wording.format_window(series.window),
-        wording.format_outage(wording.longest_outage(series)),
-        wording.format_margin(series),
-        wording.format_failures(series),
-        wording.format_latency(series, series.latency_p50),
-        wording.format_latency(series, series.latency_p99),
-        wording.format_prediction(series),
+        printable(series_label(series)),
+        format_window(series.window),
+        format_outage(longest_outage(series)),
+        format_margin(series),
+        format_failures(series),
+        format_latency(series, series.latency_p50),
+        format_latency(series, series.latency_p99),
+        format_prediction(series),
     ]
 
 
 def _fault_lines(verdict: Verdict) -> Iterator[str]:
     if not verdict.faults:
         return
-    origin = wording.time_origin(verdict.faults)
+    origin = time_origin(verdict.faults)
     rows = [
         [printable(fault.fault), printable(fault.target)]
-        + [wording.format_offset(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)]
+        + [format_offset(at, origin) for at in (fault.sent, fault.acknowledged, fault.observed, fault.reverted)]
         for fault in verdict.faults
     ]
     yield from format_table(_FAULT_HEADINGS, rows)
@@ -164,20 +167,20 @@ def _fault_lines(verdict: Verdict) -> Iterator[str]:
 
 
 def _recovery_lines(verdict: Verdict) -> Iterator[str]:
-    yield from (printable(wording.describe_recovery(recovery)) for recovery in verdict.recoveries)
-    for requirement in wording.list_requirements(verdict):
+    yield from (printable(describe_recovery(recovery)) for recovery in verdict.recoveries)
+    for requirement in list_requirements(verdict):
         if requirement.seconds is None and not requirement.met:
             yield printable(f"not met: {requirement.name}: {requirement.evidence}")
 
 
 def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
-    origin = wording.time_origin(verdict.faults)
+    origin = time_origin(verdict.faults)
     rows = []
     for series in verdict.series:
-        if outage := wording.longest_outage(series):
+        if outage := longest_outage(series):
             for part in outage.parts:
-                began = wording.format_offset(part.began, origin)
-                cells = (wording.series_label(series), part.name, began, f"{part.seconds:.1f} s", part.evidence)
+                began = format_offset(part.began, origin)
+                cells = (series_label(series), part.name, began, f"{part.seconds:.1f} s", part.evidence)
                 rows.append([printable(cell) for cell in cells])
     if rows:
         yield "breakdown of the longest outages:"
@@ -186,8 +189,258 @@ def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
 
 def _ledger_lines(ledgers: Sequence[WriteSummary]) -> Iterator[str]:
     for ledger in ledgers:
-        yield f"writes of {printable(ledger.probe)}: {printable('; '.join(wording.describe_ledger(ledger)))}"
+        yield f"writes of {printable(ledger.probe)}: {printable('; '.join(describe_ledger(ledger)))}"
 
 
 def _note_lines(notes: Sequence[str]) -> Iterator[str]:
     yield from (f"note: {printable(note)}" for note in notes)
+
+
+def format_measurement(seconds: float, error: float) -> str:
+    """Format a duration with its measurement error: ``14.2 ± 0.2 s``."""
+    digits = 1 if error >= _TWO_DIGIT_ERROR_LIMIT or not error else 2
+    return f"{seconds:.{digits}f} ± {error:.{digits}f} s"
+
+
+def format_outage(outage: Outage | None) -> str:
+    """Format the duration of an outage, or return ``no outage``."""
+    if outage is None:
+        return "no outage"
+    return f"{format_measurement(outage.seconds, outage.error)}{_ongoing_suffix(outage)}"
+
+
+def format_outage_with_window(series: ProbeSeries, outage: Outage) -> str:
+    """Format an outage with its window: ``14.2 ± 0.2 s of 15 s``."""
+    allowed = "" if series.window is None else f" of {format_window(series.window)}"
+    return f"{format_measurement(outage.seconds, outage.error)}{allowed}{_ongoing_suffix(outage)}"
+
+
+def _ongoing_suffix(outage: Outage) -> str:
+    return "" if outage.first_success is not None else ", ongoing"
+
+
+def longest_outage(series: ProbeSeries) -> Outage | None:
+    """Return the longest outage of a series. The earliest wins a tie."""
+    return max(series.outages, key=lambda outage: outage.seconds, default=None)
+
+
+def format_window(seconds: float | None) -> str:
+    """Format a window: ``15 s``, ``2.5 s``."""
+    return NO_VALUE if seconds is None else f"{seconds:g} s"
+
+
+def format_margin(series: ProbeSeries) -> str:
+    """Describe by how much a series kept or exceeded its window."""
+    if series.beyond is None:
+        return "not judged"
+    if series.beyond > 0 and series.window is not None and series.longest <= series.window:
+        return "ongoing at the end"
+    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"kept by {abs(series.beyond):.1f} s"
+
+
+def format_latency(series: ProbeSeries, seconds: float) -> str:
+    """Format a latency of the series' successful requests: ``31 ms``, ``1.2 s``."""
+    if series.sent <= series.failed + series.unknown or math.isnan(seconds):
+        return NO_VALUE
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+
+
+def format_failures(series: ProbeSeries) -> str:
+    """Format the failure count, such as ``71 of 1500``, with any unknown and skipped requests."""
+    extras = [f"{series.unknown} unknown"] if series.unknown else []
+    extras += [f"{series.skipped} skipped"] if series.skipped else []
+    return ", ".join([f"{series.failed} of {series.sent}", *extras])
+
+
+def format_prediction(series: ProbeSeries) -> str:
+    """Format the outage predicted from the cluster's settings."""
+    return NO_VALUE if series.predicted is None else format_measurement(series.predicted, series.predicted_error or 0.0)
+
+
+def series_label(series: ProbeSeries) -> str:
+    """Return the probe's name, marked if the series used the long-lived session."""
+    return series_name(series.probe, session=series.session)
+
+
+def time_origin(faults: Iterable[FaultTimes]) -> float:
+    """Return the record time that reports show as 0: when the first fault was sent."""
+    return min((fault.sent for fault in faults if fault.sent is not None), default=0.0)
+
+
+def format_offset(at: float | None, origin: float) -> str:
+    """Format a time relative to ``origin``: ``+14.2 s``, ``−30.0 s``."""
+    if at is None:
+        return NO_VALUE
+    seconds = round(at - origin, 1)
+    return f"{'−' if seconds < 0 else '+'}{abs(seconds):.1f} s"
+
+
+def describe_recovery(recovery: Milestone) -> str:
+    """Describe a recovery event: ``main-db-2 promoted 17.9 s after the fault``."""
+    return f"{recovery.subject} {recovery.kind} {recovery.after:.1f} s after the fault"
+
+
+def format_rows(numbers: Sequence[int]) -> str:
+    """Format the first few ranges of row numbers: ``12, 40–44 and 3 more``."""
+    ranges: list[list[int]] = []
+    for number in sorted(numbers):
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1][1] = number
+        else:
+            ranges.append([number, number])
+    labels = [str(first) if first == last else f"{first}–{last}" for first, last in ranges[:_MAX_LISTED_RANGES]]
+    remaining = sum(last - first + 1 for first, last in ranges[_MAX_LISTED_RANGES:])
+    return ", ".join(labels) + (f" and {remaining} more" if remaining else "")
+
+
+def describe_ledger(ledger: WriteSummary) -> list[str]:
+    """Describe the results of a probe's writes as a list of clauses."""
+    committed = f" ({ledger.unknown_committed} of them committed)" if ledger.unknown else ""
+    clauses = [f"{ledger.acknowledged} acknowledged, {ledger.failed} failed, {ledger.unknown} unknown{committed}"]
+    lost = "none known to be lost" if ledger.unchecked else "none lost"
+    clauses.append(f"{len(ledger.lost)} lost: rows {format_rows(ledger.lost)}" if ledger.lost else lost)
+    clauses += [f"{instance} is missing {count}" for instance, count in ledger.missing if count]
+    if ledger.duplicated:
+        clauses.append(f"{len(ledger.duplicated)} duplicated: rows {format_rows(ledger.duplicated)}")
+    if ledger.unexpected:
+        clauses.append(f"{ledger.unexpected} unexpected")
+    if ledger.two_primaries:
+        clauses.append(ledger.two_primaries)
+    return [*clauses, *(f"{instance} could not be queried" for instance in ledger.unchecked)]
+
+
+def verdict_headline(verdict: Verdict) -> str:
+    """Summarize a verdict in one line. Text from the cluster is made safe to print."""
+    return printable(f"{verdict.outcome}: {_SUMMARIZERS[verdict.outcome](verdict)}")
+
+
+def _summarize_kept(verdict: Verdict) -> str:
+    judged = [series for series in verdict.series if series.beyond is not None]
+    if not judged:
+        return "no probe has a window"
+    closest = max(judged, key=lambda series: series.beyond or 0.0)
+    summary = "no outage"
+    if outage := longest_outage(closest):
+        summary = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
+    return "; ".join((f"every window, {summary}", *_summarize_writes(verdict.ledgers)))
+
+
+def _summarize_writes(ledgers: Sequence[WriteSummary]) -> list[str]:
+    if not ledgers or any(ledger.unchecked for ledger in ledgers):
+        return []
+    lost = sum(len(ledger.lost) for ledger in ledgers)
+    return [f"{lost or 'none'} of {sum(ledger.acknowledged for ledger in ledgers)} acknowledged writes lost"]
+
+
+def _summarize_exceeded(verdict: Verdict) -> str:
+    worst = sorted(
+        (series for series in verdict.series if (series.beyond or 0.0) > 0), key=lambda series: -(series.beyond or 0.0)
+    )
+    if not worst:
+        return _summarize_reasons(verdict)
+    first = worst[0]
+    summary = f"{series_label(first)} was down for {format_outage(longest_outage(first))}"
+    if first.window is not None and first.longest > first.window:
+        summary += f", {first.beyond:.1f} s more than its window of {format_window(first.window)}"
+    others = ", ".join(
+        f"{series_label(series)} {format_margin(series).removeprefix('exceeded ')}" for series in worst[1:]
+    )
+    return "; ".join((summary, *([f"also {others}"] if others else []), *_summarize_writes(verdict.ledgers)))
+
+
+def _summarize_lost(verdict: Verdict) -> str:
+    clauses = [
+        f"{len(ledger.lost)} of {ledger.acknowledged} acknowledged writes of {ledger.probe}"
+        f" (rows {format_rows(ledger.lost)})"
+        for ledger in verdict.ledgers
+        if ledger.lost
+    ]
+    return "; ".join(clauses) or _summarize_reasons(verdict)
+
+
+def _summarize_reasons(verdict: Verdict) -> str:
+    """Return the worst reason and the number of others."""
+    if not verdict.reasons:
+        return "no reason was given"
+    more = len(verdict.reasons) - 1
+    others = f", and {more} more reason{'s' * (more > 1)}" if more else ""
+    return f"{verdict.reasons[0].rstrip('.')}{others}"
+
+
+_SUMMARIZERS = {
+    KEPT: _summarize_kept,
+    EXCEEDED: _summarize_exceeded,
+    LOST: _summarize_lost,
+    INVALID: _summarize_reasons,
+}
+
+
+@dataclass(frozen=True)
+class DrillRequirement:
+    """A window, expected event or invariant of a drill, and whether it was met.
+
+    Attributes:
+        data_lost: whether the failure involves lost data.
+        seconds: for a window, the probe's longest outage.
+    """
+
+    name: str
+    met: bool
+    evidence: str
+    data_lost: bool = False
+    seconds: float | None = None
+
+
+def list_requirements(verdict: Verdict) -> list[DrillRequirement]:
+    """Return all requirements of a drill, starting with the windows in probe order."""
+    windows = [_window_requirement(series) for series in verdict.series if series.window is not None]
+    return [
+        *windows,
+        *(_event_requirement(name, verdict) for name in verdict.expect),
+        *(_INVARIANTS[name](verdict) for name in verdict.hold),
+    ]
+
+
+def _window_requirement(series: ProbeSeries) -> DrillRequirement:
+    name = f"{series_label(series)} within {format_window(series.window)}"
+    evidence = f"{format_outage(longest_outage(series))}, {format_margin(series)}"
+    return DrillRequirement(name, (series.beyond or 0.0) <= 0, evidence, seconds=series.longest)
+
+
+def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
+    observed = [describe_recovery(recovery) for recovery in verdict.recoveries if recovery.kind == kind]
+    return DrillRequirement(kind, bool(observed), "; ".join(observed) or "not observed")
+
+
+def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
+    evidence = "; ".join(f"{ledger.probe}: {'; '.join(describe_ledger(ledger))}" for ledger in verdict.ledgers)
+    intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
+    return DrillRequirement(
+        NOTHING_LOST,
+        intact and bool(verdict.ledgers),
+        evidence or "nothing was written",
+        data_lost=any(ledger.lost for ledger in verdict.ledgers),
+    )
+
+
+def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
+    conflicts = [ledger.two_primaries for ledger in verdict.ledgers if ledger.two_primaries]
+    return DrillRequirement(
+        ONE_PRIMARY, not conflicts, "; ".join(conflicts) or "no two servers acknowledged writes at once"
+    )
+
+
+def _patches_requirement(verdict: Verdict) -> DrillRequirement:
+    status = verdict.patches
+    if status is None or status.error:
+        return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.error if status else "") or "not recorded")
+    return DrillRequirement(
+        PATCHES_KEPT, not status.lost, status.lost or f"{status.before} of {status.declared} present before and after"
+    )
+
+
+_INVARIANTS = {
+    NOTHING_LOST: _no_loss_requirement,
+    ONE_PRIMARY: _single_primary_requirement,
+    PATCHES_KEPT: _patches_requirement,
+}

@@ -13,19 +13,23 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.common.errors import DrkitError
-from drkit.lab import containers, extra_nodes, haproxy_config, traffic_routing
-from drkit.lab.container_files import ContainerFile
+from drkit.lab import containers, routing_config, running_lab
 from drkit.lab.containers import RUNNING
-from drkit.lab.dnsmasq import LabDnsState
 from drkit.lab.docker_engine import LABEL
+from drkit.lab.generated_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, ContainerFile, LabFiles
 from drkit.lab.hetzner_api import server_handlers
-from drkit.lab.hetzner_api.balancer_handlers import create_balancer
-from drkit.lab.hetzner_api.cloud_backend import ReservedAddresses
 from drkit.lab.hetzner_api.http_server import serve_api
-from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset, create_ssh_key
+from drkit.lab.hetzner_api.project_state import ReservedAddresses
+from drkit.lab.hetzner_api.resource_handlers import (
+    add_zone,
+    create_balancer,
+    create_network,
+    create_rrset,
+    create_ssh_key,
+)
 from drkit.lab.image_build import ensure_image
 from drkit.lab.image_recipes import read_recipe
-from drkit.lab.local_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, LabFiles
+from drkit.lab.routing_config import LabDnsState
 from drkit.lab.topology import ContainerRole, docker_name, extra_container
 
 if TYPE_CHECKING:
@@ -36,10 +40,9 @@ if TYPE_CHECKING:
     from docker.models.containers import Container
 
     from drkit.common.progress import Reporter
-    from drkit.lab.haproxy_config import HaproxyService
-    from drkit.lab.hetzner_api.cloud_backend import BackendServerSpec
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.hetzner_api.project_state import SimulatedProject
+    from drkit.lab.hetzner_api.project_state import BackendServerSpec, SimulatedProject
+    from drkit.lab.routing_config import HaproxyService
     from drkit.lab.topology import LabTopology
 
 
@@ -75,30 +78,30 @@ class ContainerBackend:
 
     def reserve(self, name: str) -> ReservedAddresses:
         with self._lock, _translate_docker_errors():
-            container = extra_nodes.find_member(self._engine, self._lab, name)
+            container = running_lab.find_member(self._engine, self._lab, name)
             if container is not None and container.name not in self._names.values():
-                address = extra_nodes.container_address(container, self._lab)
+                address = running_lab.container_address(container, self._lab)
             else:
-                address = extra_nodes.find_free_address(self._engine, self._lab, *self._reserved)
+                address = running_lab.find_free_address(self._engine, self._lab, *self._reserved)
                 self._reserved.add(address)
         return ReservedAddresses(address, address)
 
     def create(self, spec: BackendServerSpec) -> None:
         with _translate_docker_errors():
-            container = extra_nodes.find_member(self._engine, self._lab, spec.name)
-            if container is None or extra_nodes.container_address(container, self._lab) != spec.addresses.public:
-                container = extra_nodes.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
+            container = running_lab.find_member(self._engine, self._lab, spec.name)
+            if container is None or running_lab.container_address(container, self._lab) != spec.addresses.public:
+                container = running_lab.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
                 if self._images is not None:
                     containers.upload_file(container, AIRGAP_ARCHIVE, self._images)
             self._names[spec.id] = str(container.name)
 
     def start(self, server_id: int) -> None:
         with _translate_docker_errors():
-            extra_nodes.power_on(self._container(server_id))
+            running_lab.power_on(self._container(server_id))
 
     def stop(self, server_id: int) -> None:
         with _translate_docker_errors():
-            extra_nodes.cut_power(self._container(server_id))
+            running_lab.cut_power(self._container(server_id))
 
     def rename(self, server_id: int, name: str) -> None:
         with _translate_docker_errors():
@@ -112,7 +115,7 @@ class ContainerBackend:
             if server_id not in self._names:
                 return
             container = self._container(server_id)
-            self._reserved.discard(extra_nodes.container_address(container, self._lab))
+            self._reserved.discard(running_lab.container_address(container, self._lab))
             volumes = [mount["Name"] for mount in container.attrs["Mounts"] if mount["Type"] == "volume"]
             container.remove(force=True, v=True)
             for name in volumes:
@@ -124,20 +127,18 @@ class ContainerBackend:
     ) -> None:
         with _translate_docker_errors():
             container = self._ensure_balancer(balancer_id, address)
-            current = traffic_routing.read_balancer(container)
+            current = running_lab.read_balancer(container)
             by_name = {_target_name(target): target_address for target, target_address in targets.items()}
             desired = replace(current, services=tuple(services), targets=by_name)
             if desired != current:
-                traffic_routing.update_balancer(container, desired)
+                running_lab.update_balancer(container, desired)
 
     def remove_balancer(self, balancer_id: int) -> None:
         """Remove a load balancer. The lab's own load balancer only loses its targets."""
         with _translate_docker_errors():
             container = self._container(balancer_id)
             if container.name == self._lab.first(ContainerRole.BALANCER).name:
-                traffic_routing.update_balancer(
-                    container, replace(traffic_routing.read_balancer(container), targets={})
-                )
+                running_lab.update_balancer(container, replace(running_lab.read_balancer(container), targets={}))
             else:
                 container.remove(force=True, v=True)
             del self._names[balancer_id]
@@ -146,7 +147,7 @@ class ContainerBackend:
         if balancer_id not in self._names:
             return {}
         with _translate_docker_errors():
-            by_target = traffic_routing.read_health(self._container(balancer_id))
+            by_target = running_lab.read_health(self._container(balancer_id))
         return {
             (int(name.removeprefix(_TARGET_PREFIX)), port): healthy
             for (name, port), healthy in by_target.items()
@@ -156,13 +157,13 @@ class ContainerBackend:
     def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
         with _translate_docker_errors():
             dns = self._engine.containers.get(self._lab.first(ContainerRole.DNS).name)
-            traffic_routing.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
+            running_lab.update_dns(dns, LabDnsState({name: list(values) for name, values in records.items()}))
 
     def _container(self, resource_id: int) -> Container:
         return self._engine.containers.get(self._names[resource_id])
 
-    def _extra_node(self, spec: BackendServerSpec) -> extra_nodes.ExtraNode:
-        return extra_nodes.ExtraNode(
+    def _extra_node(self, spec: BackendServerSpec) -> running_lab.ExtraNode:
+        return running_lab.ExtraNode(
             member=spec.name,
             volume_id=f"{self._backend_id}-{spec.id}",
             authorized_keys=spec.authorized_keys,
@@ -188,10 +189,15 @@ class ContainerBackend:
         # Start with listeners but no targets, so that readiness can be checked.
         containers.write_files(
             container,
-            [ContainerFile(haproxy_config.CONFIG_PATH, haproxy_config.render_config(haproxy_config.INGRESS, {}))],
+            [
+                ContainerFile(
+                    routing_config.HAPROXY_CONFIG,
+                    routing_config.render_haproxy_config(routing_config.INGRESS_SERVICES, {}),
+                )
+            ],
         )
         container.start()
-        port = haproxy_config.INGRESS[0].listen
+        port = routing_config.INGRESS_SERVICES[0].listen
         containers.wait_until(
             f"{member} did not come up", lambda: containers.is_listening(address, port), _START_SECONDS
         )
@@ -249,7 +255,7 @@ def serve_lab_api(
         PreflightFailed: the lab does not exist.
         DrkitError: the lab's containers cannot be imported.
     """
-    lab = extra_nodes.require_lab(engine, name)
+    lab = running_lab.require_lab(engine, name)
     with serve_api(ContainerBackend(engine, lab, reporter, images), token) as api:
         import_lab(api.project, engine, lab)
         yield api
@@ -273,7 +279,7 @@ def import_lab(project: SimulatedProject, engine: DockerClient, lab: LabTopology
         key = create_ssh_key(project, {"name": lab.network, "public_key": public})
         server_ids = {}
         for node in lab.nodes:
-            container = containers.get(engine, node.name)
+            container = containers.find_container(engine, node.name)
             if container is None:
                 continue
             body = {
@@ -310,7 +316,7 @@ def _import_balancer(
                 **asdict(service.check),
             },
         }
-        for service in traffic_routing.read_balancer(engine.containers.get(spec.name)).services
+        for service in running_lab.read_balancer(engine.containers.get(spec.name)).services
     ]
     body = {
         "name": spec.member,
@@ -327,7 +333,7 @@ def _import_balancer(
 def _import_zone(project: SimulatedProject, engine: DockerClient, lab: LabTopology) -> None:
     zone = add_zone(project, lab.zone)
     add_zone(project, "secondary.example", mode="secondary")
-    state = traffic_routing.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
+    state = running_lab.read_dns(engine.containers.get(lab.first(ContainerRole.DNS).name))
     for name, values in state.records.items():
         if name.endswith(f".{lab.zone}"):
             label = name.removesuffix(f".{lab.zone}")

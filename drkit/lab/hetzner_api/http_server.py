@@ -12,22 +12,20 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 from drkit.lab.hetzner_api import product_catalog, server_handlers
-from drkit.lab.hetzner_api.balancer_handlers import (
-    balancer_document,
-    create_balancer,
-    delete_balancer,
-    start_balancer_action,
-)
 from drkit.lab.hetzner_api.error_responses import DropConnection, ErrorResponse, invalid_input, not_found
 from drkit.lab.hetzner_api.project_state import COLLECTIONS, SimulatedProject, paginate, validate_labels
 from drkit.lab.hetzner_api.resource_handlers import (
     CREATE_HANDLERS,
     add_zone,
+    balancer_document,
+    create_balancer,
     create_rrset,
+    delete_balancer,
     delete_resource,
     delete_rrset,
     get_rrset,
     get_zone,
+    start_balancer_action,
     start_rrset_action,
     start_volume_action,
     volume_document,
@@ -37,7 +35,7 @@ from drkit.lab.hetzner_api.storage_box_handlers import handle_storage_box_reques
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from drkit.lab.hetzner_api.cloud_backend import CloudBackend
+    from drkit.lab.hetzner_api.project_state import CloudBackend
 
 
 BANNER = "drkit-lab-stand-in-for-hetzner-cloud"
@@ -251,7 +249,7 @@ def _route_resource(
     project: SimulatedProject,
     method: str,
     collection: str,
-    raw: Document,
+    resource: Document,
     rest: list[str],
     query: Mapping[str, list[str]],
     body: Document,
@@ -259,27 +257,29 @@ def _route_resource(
     key = COLLECTIONS[collection]
     match (method, *rest):
         case ("GET",):
-            return 200, {key: _document(project, collection, raw)}
+            return 200, {key: _document(project, collection, resource)}
         case ("GET", "actions"):
-            actions = [action.document() for action in project.actions.values() if (key, raw["id"]) in action.resources]
+            actions = [
+                action.document() for action in project.actions.values() if (key, resource["id"]) in action.resources
+            ]
             states = query.get("status") or ()
             return 200, _list(
                 "actions", [action for action in actions if not states or action["status"] in states], query
             )
         case ("PUT",):
-            return 200, {key: _document(project, collection, _update(project, collection, raw, body))}
+            return 200, {key: _document(project, collection, _update(project, collection, resource, body))}
         case ("DELETE",):
-            return _delete(project, collection, raw)
+            return _delete(project, collection, resource)
         case ("POST", "actions", command):
-            return 201, _start_action(project, collection, raw, command, body)
+            return 201, _start_action(project, collection, resource, command, body)
         case _:
             raise ErrorResponse(405, "method_not_allowed", f"{method} is not allowed")
 
 
-def _document(project: SimulatedProject, collection: str, raw: Document) -> Document:
+def _document(project: SimulatedProject, collection: str, resource: Document) -> Document:
     if collection == "volumes":
-        return volume_document(project, raw)
-    return balancer_document(project, raw) if collection == "load_balancers" else raw
+        return volume_document(project, resource)
+    return balancer_document(project, resource) if collection == "load_balancers" else resource
 
 
 def _create(project: SimulatedProject, collection: str, body: Document) -> Document:
@@ -307,40 +307,42 @@ def _create(project: SimulatedProject, collection: str, body: Document) -> Docum
             raise ErrorResponse(404, "not_found", f"this stand-in cannot create {collection}")
 
 
-def _update(project: SimulatedProject, collection: str, raw: Document, body: Document) -> Document:
-    labels = validate_labels(body["labels"]) if body.get("labels") is not None else raw["labels"]
-    name = str(body.get("name") or raw["name"])
-    if name != raw["name"]:
-        project.check_name(collection, name, raw["id"])
+def _update(project: SimulatedProject, collection: str, resource: Document, body: Document) -> Document:
+    labels = validate_labels(body["labels"]) if body.get("labels") is not None else resource["labels"]
+    name = str(body.get("name") or resource["name"])
+    if name != resource["name"]:
+        project.check_name(collection, name, resource["id"])
         if collection == "servers":
-            project.backend.rename(raw["id"], name)
-    raw.update(name=name, labels=labels)
-    return raw
+            project.backend.rename(resource["id"], name)
+    resource.update(name=name, labels=labels)
+    return resource
 
 
-def _delete(project: SimulatedProject, collection: str, raw: Document) -> Response:
+def _delete(project: SimulatedProject, collection: str, resource: Document) -> Response:
     match collection:
         case "servers":
-            return 200, server_handlers.delete_server(project, raw)
+            return 200, server_handlers.delete_server(project, resource)
         case "load_balancers":
-            return 201, delete_balancer(project, raw)
+            return 201, delete_balancer(project, resource)
         case _:
-            delete_resource(project, collection, raw)
+            delete_resource(project, collection, resource)
     return 204, None
 
 
-def _start_action(project: SimulatedProject, collection: str, raw: Document, command: str, body: Document) -> Document:
+def _start_action(
+    project: SimulatedProject, collection: str, resource: Document, command: str, body: Document
+) -> Document:
     match (collection, command):
         case ("servers", "poweron" | "poweroff" | "reset"):
-            return server_handlers.start_power_action(project, raw, command)
+            return server_handlers.start_power_action(project, resource, command)
         case ("load_balancers", _):
-            return start_balancer_action(project, raw, command, body)
+            return start_balancer_action(project, resource, command, body)
         case ("primary_ips", "assign" | "unassign"):
-            return server_handlers.assign_primary(project, raw, command, body)
+            return server_handlers.start_primary_ip_action(project, resource, command, body)
         case ("floating_ips", "assign" | "unassign"):
-            return server_handlers.assign_floating(project, raw, command, body)
+            return server_handlers.start_floating_ip_action(project, resource, command, body)
         case ("volumes", "attach" | "detach"):
-            return start_volume_action(project, raw, command, body)
+            return start_volume_action(project, resource, command, body)
         case _:
             raise ErrorResponse(404, "not_found", f"this stand-in does not support {command}")
 

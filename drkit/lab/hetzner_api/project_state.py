@@ -10,11 +10,11 @@ from collections import defaultdict
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
-from drkit.lab import haproxy_config
+from drkit.lab import routing_config
 from drkit.lab.hetzner_api.error_responses import (
     ErrorResponse,
     InjectedErrors,
@@ -26,9 +26,9 @@ from drkit.lab.hetzner_api.error_responses import (
 from drkit.providers.hetzner.project import selector_matches
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from drkit.lab.hetzner_api.cloud_backend import CloudBackend, ReservedAddresses
+    from drkit.lab.routing_config import HaproxyService
 
 
 Document = dict[str, Any]
@@ -84,6 +84,56 @@ class SimulatedAction:
             "resources": [{"type": kind, "id": resource_id} for kind, resource_id in self.resources],
             "error": self.error,
         }
+
+
+class CloudBackend(Protocol):
+    """The infrastructure of one project.
+
+    Calls for different servers may be concurrent; calls for one server are sequential. Methods raise ``DrkitError`` on
+    failure, which fails the API action.
+    """
+
+    def reserve(self, name: str) -> ReservedAddresses:
+        """Reserve unused addresses for a server or load balancer."""
+        ...
+
+    def create(self, spec: BackendServerSpec) -> None:
+        """Create a server without starting it."""
+        ...
+
+    def start(self, server_id: int) -> None:
+        """Power a server on."""
+        ...
+
+    def stop(self, server_id: int) -> None:
+        """Cut a server's power."""
+        ...
+
+    def rename(self, server_id: int, name: str) -> None:
+        """Rename a server without changing its hostname."""
+        ...
+
+    def remove(self, server_id: int) -> None:
+        """Delete a server and its disks."""
+        ...
+
+    def configure_balancer(
+        self, balancer_id: int, address: str, services: Sequence[HaproxyService], targets: Mapping[int, str]
+    ) -> None:
+        """Create or update a load balancer at its reserved address. ``targets`` maps server IDs to addresses."""
+        ...
+
+    def remove_balancer(self, balancer_id: int) -> None:
+        """Delete a load balancer."""
+        ...
+
+    def health(self, balancer_id: int) -> Mapping[tuple[int, int], bool]:
+        """Return the health of each target by server ID and listening port. Unchecked targets are omitted."""
+        ...
+
+    def set_dns_records(self, records: Mapping[str, Sequence[str]]) -> None:
+        """Replace all DNS records with a mapping of names to addresses."""
+        ...
 
 
 class SimulatedProject:
@@ -249,9 +299,9 @@ class SimulatedProject:
                 self._synced.pop(key, None)
                 self.sync_errors.append(f"{key}: {error}")
 
-    def target_addresses(self, raw: Document) -> Iterator[tuple[int, str]]:
+    def target_addresses(self, balancer: Document) -> Iterator[tuple[int, str]]:
         """Yield the ID and address of each server that a load balancer can send traffic to."""
-        for target, server in itertools.product(raw["targets"], self.resources["servers"].values()):
+        for target, server in itertools.product(balancer["targets"], self.resources["servers"].values()):
             if not is_target(target, server):
                 continue
             if target.get("use_private_ip"):
@@ -260,14 +310,14 @@ class SimulatedProject:
                 yield server["id"], address
 
 
-def _haproxy_service(raw: Mapping[str, Any]) -> haproxy_config.HaproxyService:
-    health_check = raw["health_check"]
-    check = haproxy_config.HaproxyCheck(health_check["interval"], health_check["timeout"], health_check["retries"])
-    return haproxy_config.HaproxyService(
-        raw["listen_port"],
-        raw["destination_port"],
+def _haproxy_service(service: Mapping[str, Any]) -> routing_config.HaproxyService:
+    health_check = service["health_check"]
+    check = routing_config.HaproxyCheck(health_check["interval"], health_check["timeout"], health_check["retries"])
+    return routing_config.HaproxyService(
+        service["listen_port"],
+        service["destination_port"],
         check,
-        bool(raw["proxyprotocol"]),
+        bool(service["proxyprotocol"]),
         int(health_check.get("port") or 0),
     )
 
@@ -323,3 +373,24 @@ def matches_query(resource: Document, query: Mapping[str, list[str]]) -> bool:
             return False
     selector = query.get("label_selector", [""])[0]
     return selector_matches(selector, resource.get("labels") or {})
+
+
+@dataclass(frozen=True)
+class ReservedAddresses:
+    """The addresses of a server or load balancer."""
+
+    public: str
+    private: str
+    ipv6_network: str | None = None
+
+
+@dataclass(frozen=True)
+class BackendServerSpec:
+    """A server for the backend to create."""
+
+    id: int
+    name: str
+    addresses: ReservedAddresses
+    authorized_keys: tuple[str, ...]
+    user_data: str
+    labels: Mapping[str, str]

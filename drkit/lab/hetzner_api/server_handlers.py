@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from drkit.lab.hetzner_api import product_catalog
-from drkit.lab.hetzner_api.cloud_backend import BackendServerSpec, ReservedAddresses
 from drkit.lab.hetzner_api.error_responses import ErrorResponse, invalid_input, locked
-from drkit.lab.hetzner_api.project_state import is_target
+from drkit.lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, is_target
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -271,7 +270,7 @@ def _remove_and_detach(project: SimulatedProject, server_id: int) -> None:
             resource["servers"] = [member for member in resource["servers"] if member != server_id]
 
 
-def assign_primary(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
+def start_primary_ip_action(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
     """Handle ``POST /primary_ips/{id}/actions/assign`` and ``unassign``: only while the server is off."""
     server_id = int(body["assignee_id"]) if command == "assign" else address["assignee_id"]
     if server_id is None:
@@ -306,7 +305,7 @@ def _is_public_target(project: SimulatedProject, server: Document, family: str) 
     )
 
 
-def assign_floating(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
+def start_floating_ip_action(project: SimulatedProject, address: Document, command: str, body: Document) -> Document:
     """Handle ``POST /floating_ips/{id}/actions/assign`` and ``unassign``."""
     server = project.get_resource("servers", int(body["server"]))["id"] if command == "assign" else None
     action = project.start_action(

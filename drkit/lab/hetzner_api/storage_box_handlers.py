@@ -40,7 +40,7 @@ def handle_storage_box_request(
             page, meta = paginate(project.resources["storage_boxes"].values(), query)
             return 200, {"storage_boxes": page, "meta": meta}
         case ("POST",):
-            return 201, _create(project, body)
+            return 201, create_storage_box(project, body)
         case ("GET", "actions", resource_id) if int(resource_id) in project.actions:
             return 200, {"action": project.actions[int(resource_id)].document()}
         case ("GET", resource_id):
@@ -50,28 +50,14 @@ def handle_storage_box_request(
             # These two lists have no pages.
             return 200, {kind: [item for item in items.values() if matches_query(item, query)]}
         case ("POST" | "DELETE", resource_id, *rest):
-            return 201, _change(project, project.get_resource("storage_boxes", int(resource_id)), method, rest, body)
+            return 201, _handle_write(
+                project, project.get_resource("storage_boxes", int(resource_id)), method, rest, body
+            )
         case _:
             raise not_found("/".join(parts))
 
 
-def add_storage_box(project: SimulatedProject, name: str = "backups", **fields: Any) -> Document:
-    """Add an active Storage Box that accepts SSH, and return it. ``fields`` replace fields of the API's document."""
-    body = {
-        "name": name,
-        "storage_box_type": "bx11",
-        "location": "fsn1",
-        "password": "Stand-in-password-1",
-        "access_settings": {"ssh_enabled": True, "reachable_externally": True},
-    }
-    box: Document = _create(project, body)["storage_box"]
-    box.update(fields)
-    if "username" in fields and "server" not in fields:
-        box["server"] = f"{box['username']}.your-storagebox.de"
-    return box
-
-
-def _create(project: SimulatedProject, body: Document) -> Document:
+def create_storage_box(project: SimulatedProject, body: Document) -> Document:
     """Handle ``POST /storage_boxes``."""
     _check_password(body)
     if body["location"] not in _LOCATIONS:
@@ -80,7 +66,7 @@ def _create(project: SimulatedProject, body: Document) -> Document:
         "storage_boxes",
         body,
         status="initializing",
-        storage_box_type=_type(body["storage_box_type"]),
+        storage_box_type=_type_document(body["storage_box_type"]),
         location=next(location for location in product_catalog.locations() if location["name"] == body["location"]),
         access_settings={**_ACCESS, "zfs_enabled": False, **body.get("access_settings", {})},
         username=None,
@@ -91,10 +77,10 @@ def _create(project: SimulatedProject, body: Document) -> Document:
     )
     user = f"u{box['id']}"
     active = {"status": "active", "username": user, "server": _host(user), "system": "FSN1-BX1"}
-    return {"storage_box": box, **_start(project, box, "create", lambda: box.update(active))}
+    return {"storage_box": box, **_start_action(project, box, "create", lambda: box.update(active))}
 
 
-def _type(name: str) -> Document:
+def _type_document(name: str) -> Document:
     if name not in _TYPES:
         raise invalid_input("storage_box_type", f"{name} is not offered")
     size, snapshots = _TYPES[name]
@@ -111,29 +97,31 @@ def _type(name: str) -> Document:
     }
 
 
-def _change(project: SimulatedProject, box: Document, method: str, parts: list[str], body: Document) -> Document:
+def _handle_write(project: SimulatedProject, box: Document, method: str, parts: list[str], body: Document) -> Document:
     match (method, *parts):
         case ("DELETE",):
             if box["protection"]["delete"]:
                 raise ErrorResponse(423, "protected", "the Storage Box is protected against deletion")
-            return _start(project, box, "delete", lambda: project.resources["storage_boxes"].pop(box["id"]))
+            return _start_action(project, box, "delete", lambda: project.resources["storage_boxes"].pop(box["id"]))
         case ("POST", "actions", command):
-            changes = _changes(box, command, body)
-            return _start(project, box, command, lambda: box.update(changes))
+            changes = _fields_changed_by(box, command, body)
+            return _start_action(project, box, command, lambda: box.update(changes))
         case ("POST", "snapshots"):
             return _create_snapshot(project, box, body)
         case ("POST", "subaccounts"):
             return _create_subaccount(project, box, body)
         case ("POST", "subaccounts", item_id, "actions", "reset_subaccount_password" as command):
             password = {_items(project, box, "subaccounts")[int(item_id)]["username"]: _check_password(body)}
-            return _start(project, box, command, lambda: project.passwords.update(password))
+            return _start_action(project, box, command, lambda: project.passwords.update(password))
         case ("DELETE", "snapshots" | "subaccounts" as kind, item_id) if int(item_id) in _items(project, box, kind):
-            return _start(project, box, f"delete_{kind[:-1]}", lambda: _items(project, box, kind).pop(int(item_id)))
+            return _start_action(
+                project, box, f"delete_{kind[:-1]}", lambda: _items(project, box, kind).pop(int(item_id))
+            )
         case _:
             raise not_found("/".join(parts))
 
 
-def _changes(box: Document, command: str, body: Document) -> Document:
+def _fields_changed_by(box: Document, command: str, body: Document) -> Document:
     match command:
         case "change_protection":
             return {"protection": box["protection"] | body}
@@ -194,14 +182,14 @@ def _add_item(project: SimulatedProject, box: Document, kind: str, body: Documen
         "created": format_timestamp(datetime.now(UTC)),
     }
     items = _items(project, box, f"{kind}s")
-    return {kind: reference, **_start(project, box, f"create_{kind}", lambda: items.update({item["id"]: item}))}
+    return {kind: reference, **_start_action(project, box, f"create_{kind}", lambda: items.update({item["id"]: item}))}
 
 
 def _items(project: SimulatedProject, box: Document, kind: str) -> dict[int, Document]:
     return (project.snapshots if kind == "snapshots" else project.subaccounts)[box["id"]]
 
 
-def _start(project: SimulatedProject, box: Document, command: str, effect: Callable[[], Any]) -> Document:
+def _start_action(project: SimulatedProject, box: Document, command: str, effect: Callable[[], Any]) -> Document:
     return {"action": project.start_action(command, ("storage_box", box["id"]), effect=effect).document()}
 
 

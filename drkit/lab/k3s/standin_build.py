@@ -21,6 +21,7 @@ from drkit.lab import image_recipes, packages
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+
 COREDNS_VERSION = "1.12.4"
 LOCAL_PATH_VERSION = "0.0.30"
 KINE_VERSION = "0.17.5"

@@ -20,14 +20,12 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.drill import cluster_health
 from drkit.drill.cluster_health import CLUSTER, DAEMON_SET, DEPLOYMENT
-from drkit.lab import containers, docker_engine, haproxy_config, releases, traffic_routing
-from drkit.lab.container_files import ContainerFile
+from drkit.lab import containers, docker_engine, releases, routing_config, running_lab
+from drkit.lab.generated_files import TOKEN, ContainerFile
 from drkit.lab.image_build import image_exists
-from drkit.lab.local_files import TOKEN
 from drkit.lab.topology import ContainerRole
-from drkit.lab.workload import pod_images, templates
-from drkit.lab.workload.pod_images import CNPG, INGRESS
-from drkit.lab.workload.templates import SITES, generate_certificate
+from drkit.lab.workload import artifacts
+from drkit.lab.workload.artifacts import CNPG, INGRESS, SITES, generate_certificate
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -37,7 +35,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from drkit.common.progress import Reporter
-    from drkit.lab.local_files import LabFiles
+    from drkit.lab.generated_files import LabFiles
     from drkit.lab.topology import LabTopology
 
 
@@ -69,7 +67,7 @@ def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, rep
         PreflightFailed: the lab is too small, or the real operator is only partly configured.
         DrkitError: an image build failed, an object was rejected, or the workload did not become healthy in time.
     """
-    if not templates.has_enough_nodes(lab):
+    if not artifacts.has_enough_nodes(lab):
         raise PreflightFailed(
             f"the workload needs two nodes, but the lab {lab.spec.name} has one node", "use --agents 2 or --servers 3"
         )
@@ -78,19 +76,19 @@ def deploy_workload(engine: DockerClient, lab: LabTopology, files: LabFiles, rep
     server = _ServerShell(engine.containers.get(lab.first(ContainerRole.SERVER).name))
     deployments = server.kubectl("get", "deployments", "-n", OPERATOR_NAMESPACE, "-o", "name")
     releases.check_operator_unchanged([line.rpartition("/")[2] for line in deployments.split()], real_operator)
-    built = pod_images.ensure_all(engine, reporter)
+    built = artifacts.ensure_images(engine, reporter)
     required = _required_images(engine, built, selection)
     releases.record_components(files, selection)
     with ThreadPoolExecutor(max_workers=1) as pool:
         preparation = pool.submit(_prepare, server, lab, real_operator)
-        pod_images.copy_to_nodes(engine, [node.name for node in templates.worker_nodes(lab)], required, reporter)
+        artifacts.copy_to_nodes(engine, [node.name for node in artifacts.worker_nodes(lab)], required, reporter)
         preparation.result()
     with reporter.task("deploying the sample workload"):
-        server.apply("operator", templates.render_operator(built) if real_operator is None else real_operator.manifest)
+        server.apply("operator", artifacts.render_operator(built) if real_operator is None else real_operator.manifest)
         _apply_objects(
             server,
             lab,
-            templates.render_objects(lab, built, files.secret(TOKEN), traefik=selection.traefik),
+            artifacts.render_objects(lab, built, files.secret(TOKEN), traefik=selection.traefik),
             real_operator,
         )
         _wait_until_healthy(files)
@@ -124,7 +122,7 @@ def _wait_until_healthy(files: LabFiles) -> None:
 def prepare_images(engine: DockerClient, files: LabFiles, reporter: Reporter) -> list[str]:
     """Build or pull all images that the workload's pods run, and return their names."""
     return _required_images(
-        engine, pod_images.ensure_all(engine, reporter), releases.choose_components(engine, files, reporter)
+        engine, artifacts.ensure_images(engine, reporter), releases.choose_components(engine, files, reporter)
     )
 
 
@@ -181,12 +179,12 @@ def _application_crds() -> str:
 
 def _prepare(server: _ServerShell, lab: LabTopology, real_operator: releases.RealOperator | None) -> None:
     """Apply what needs none of the workload's images: the taint, CoreDNS's patch and the resource definitions."""
-    workers = {node.member for node in templates.worker_nodes(lab)}
+    workers = {node.member for node in artifacts.worker_nodes(lab)}
     for node in lab.by_role(ContainerRole.SERVER):
         if node.member not in workers:
             server.kubectl("taint", "node", node.member, _TAINT, "--overwrite")
-    server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", templates.coredns_patch())
-    server.apply("definitions", templates.read_crds() if real_operator is None else _application_crds())
+    server.kubectl("patch", "deployment", "coredns", "-n", "kube-system", "-p", artifacts.coredns_patch())
+    server.apply("definitions", artifacts.read_crds() if real_operator is None else _application_crds())
 
 
 def _try_apply(server: _ServerShell, text: str) -> bool:
@@ -242,14 +240,14 @@ def _expose_sites(engine: DockerClient, lab: LabTopology) -> None:
     load_balancer = lab.first(ContainerRole.BALANCER)
     records = {site.host(lab.zone): [load_balancer.address] for site in SITES}
     dns = engine.containers.get(lab.first(ContainerRole.DNS).name)
-    current = traffic_routing.read_dns(dns)
-    traffic_routing.update_dns(dns, replace(current, records={**current.records, **records}))
+    current = running_lab.read_dns(dns)
+    running_lab.update_dns(dns, replace(current, records={**current.records, **records}))
     haproxy = engine.containers.get(load_balancer.name)
-    for service in haproxy_config.INGRESS:
+    for service in routing_config.INGRESS_SERVICES:
         for node in lab.ingress:
             # The targets were down without an ingress. Mark them up instead of waiting for three checks.
             command = f"set server port-{service.listen}/{node.member} health up"
-            docker_engine.exec_in(haproxy, "sh", "-c", f"echo '{command}' | socat - {haproxy_config.ADMIN_SOCKET}")
+            docker_engine.exec_in(haproxy, "sh", "-c", f"echo '{command}' | socat - {routing_config.HAPROXY_SOCKET}")
     containers.wait_until(
         "the sites do not answer through the load balancer",
         lambda: not web_problems(lab),
@@ -271,7 +269,7 @@ def web_problems(lab: LabTopology) -> list[str]:
     for site in SITES:
         host = site.host(lab.zone)
         connection = http.client.HTTPConnection(
-            address, haproxy_config.INGRESS[0].listen, timeout=_HTTP_TIMEOUT_SECONDS
+            address, routing_config.INGRESS_SERVICES[0].listen, timeout=_HTTP_TIMEOUT_SECONDS
         )
         try:
             connection.request("GET", "/health", headers={"Host": host})
@@ -288,7 +286,7 @@ def web_problems(lab: LabTopology) -> list[str]:
 def workload_status(engine: DockerClient, lab: LabTopology) -> dict[str, Any] | None:
     """Return the workload section of ``drkit lab status``, or None if no workload is found."""
     for node in lab.by_role(ContainerRole.SERVER):
-        server = containers.get(engine, node.name)
+        server = containers.find_container(engine, node.name)
         if server is None or server.status != containers.RUNNING:
             continue
         arguments = ("get", "namespace", SITES[0].name, "-o", "name", "--ignore-not-found", "--request-timeout=5s")

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from drkit.common.progress import Reporter
-    from drkit.postgres.scratch.seed import ScratchSeed
+    from drkit.postgres.scratch.server import ScratchSeed
 
 
 LABEL = "dev.drkit.scratch"

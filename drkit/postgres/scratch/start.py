@@ -19,8 +19,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.state import workspace
 from drkit.postgres import programs
 from drkit.postgres.programs import START_SECONDS, wait_until_ready
-from drkit.postgres.sandbox import command
-from drkit.postgres.scratch import container
+from drkit.postgres.scratch import container, sandbox_command
 from drkit.postgres.scratch.server import ScratchServer, initdb_command, postgres_command
 
 if TYPE_CHECKING:
@@ -29,8 +28,8 @@ if TYPE_CHECKING:
 
     from drkit.common.config.sections import PostgresqlConfig
     from drkit.common.progress import Reporter
-    from drkit.postgres.sandbox.command import Sandbox
-    from drkit.postgres.scratch.seed import ScratchSeed
+    from drkit.postgres.scratch.sandbox_command import Sandbox
+    from drkit.postgres.scratch.server import ScratchSeed
 
 
 _DICTIONARIES = Path("/var/cache/postgresql")
@@ -152,7 +151,7 @@ def start_scratch_server(
     bin_dir = programs.find_server_bin_dir(major, bin_dirs)
     if bin_dir is not None:
         try:
-            return start_local_server(major, bin_dir, bin_dirs, parent, command.find_sandbox(), seed)
+            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox_command.find_sandbox(), seed)
         except PreflightFailed as error:
             if not container.engine_version():
                 raise PreflightFailed(

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from drkit.common import diagnostics, process
+from drkit.common import process, progress
 from drkit.common.errors import ProviderFailed
 
 if TYPE_CHECKING:
@@ -243,11 +243,11 @@ class HetznerApi:
         pause = self.pause
         while True:
             try:
-                with diagnostics.timed(logging.getLogger(__name__), f"Hetzner: {method} {url}"):
+                with progress.log_duration(logging.getLogger(__name__), f"Hetzner: {method} {url}"):
                     return send(method, url, **options)
             except APIException as error:
                 if not _is_transient(error.code) or time.monotonic() > deadline:
-                    raise convert_api_error(error, f"{method} {url}") from error
+                    raise _convert_api_error(error, f"{method} {url}") from error
                 reason = f"{error.message} ({error.code})"
             except (requests.RequestException, OSError) as error:
                 if time.monotonic() > deadline:
@@ -265,7 +265,7 @@ def _is_transient(code: int | str) -> bool:
     return code >= _SERVER_ERROR if isinstance(code, int) else code in _TRANSIENT_CODES
 
 
-def convert_api_error(error: hcloud.APIException, request: str) -> ProviderFailed:
+def _convert_api_error(error: hcloud.APIException, request: str) -> ProviderFailed:
     """Convert an API error into a message for the user, including the limits and fields that it names."""
     details = error.details if isinstance(error.details, dict) else {}
     items = [*details.get("limits", ()), *details.get("fields", ())]

@@ -130,10 +130,10 @@ class HetznerPower:
                 f"{self._balancer_path(attachment)}/actions/add_target", attachment.target, ignore=[_TARGET_EXISTS]
             )
 
-    def target_health(self, wanted: Collection[str]) -> tuple[TargetHealth, ...]:
+    def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         with parsing_responses():
             existing = self._api.list_all(servers.SERVERS)
-            names = {server["id"]: server["name"] for server in existing if server["name"] in wanted}
+            names = {server["id"]: server["name"] for server in existing if server["name"] in server_names}
             balancers = self._api.list_all(load_balancer.BALANCERS)
             return tuple(health for raw in balancers for health in load_balancer.parse_health(raw["targets"], names))
 

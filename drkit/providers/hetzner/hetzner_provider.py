@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers, volumes
+from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from hcloud.firewalls import FirewallRule
 
     from drkit.common.progress import Reporter
-    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.hetzner.server_types import ServerCatalog
     from drkit.providers.provider import (
+        DesiredResources,
         DnsChange,
         DnsRecordSet,
         OldServerStatus,
@@ -106,10 +106,10 @@ class HetznerProvider:
 
     def list_volumes(self) -> dict[str, ProviderVolume]:
         """Return the project's volumes by CSI volume handle."""
-        return volumes.list_volumes(self._api)
+        return servers.list_volumes(self._api)
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
-        volumes.take_over_volumes(self._api, desired)
+        servers.take_over_volumes(self._api, desired)
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():

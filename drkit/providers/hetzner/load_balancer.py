@@ -14,8 +14,8 @@ from drkit.providers.resource_planner import target_ipv6
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from drkit.providers.desired_resources import DesiredLoadBalancer, DesiredResources
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from drkit.providers.provider import DesiredLoadBalancer, DesiredResources
 
 
 BALANCERS, FLOATING_IPS = "load_balancers", "floating_ips"

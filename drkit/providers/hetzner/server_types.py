@@ -11,8 +11,8 @@ from drkit.common.errors import ConfigurationError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from drkit.providers.desired_resources import DesiredServer, ServerFallback
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from drkit.providers.provider import DesiredServer, ServerFallback
 
 
 _SUCCESSORS = {

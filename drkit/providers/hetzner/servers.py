@@ -7,10 +7,10 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
-from drkit.common.errors import ProviderFailed
+from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner import project, server_types
-from drkit.providers.hetzner.cloud_api import SOLD_OUT
+from drkit.providers.hetzner.cloud_api import SOLD_OUT, parsing_responses
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
     FIREWALLS,
@@ -22,15 +22,15 @@ from drkit.providers.hetzner.shared_resources import (
     group_name,
     require_resource,
 )
-from drkit.providers.provider import REVERTED, OldServerStatus, ProvisionedServer, ResourceResult
+from drkit.providers.provider import REVERTED, OldServerStatus, ProviderVolume, ProvisionedServer, ResourceResult
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from hcloud.actions import ActionStatus, BoundAction
 
-    from drkit.providers.desired_resources import DesiredResources, DesiredServer, OldServer
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from drkit.providers.provider import DesiredResources, DesiredServer, OldServer
 
 
 SERVERS, PRIMARY_IPS = "servers", "primary_ips"
@@ -368,3 +368,39 @@ def revert_volume(api: HetznerApi, raw: RawResource) -> ResourceResult:
         api.run_action(f"{path}/actions/attach", {**owner, "automount": False})
     api.update(path, "volume", labels=naming.unmark_changed(raw["labels"]))
     return ResourceResult("volume", raw["name"], REVERTED)
+
+
+def list_volumes(api: HetznerApi) -> dict[str, ProviderVolume]:
+    """Return the project's volumes by CSI volume handle, which is their id."""
+    with parsing_responses():
+        return {
+            str(raw["id"]): ProviderVolume(location=raw["location"]["name"], server=project.assignee(raw))
+            for raw in api.list_all(VOLUMES)
+        }
+
+
+def take_over_volumes(api: HetznerApi, desired: DesiredResources) -> None:
+    """Detach the volumes from old servers that are off, and check that the new servers can attach them.
+
+    Raises:
+        PreflightFailed: a volume is missing, in another location, or attached to a server of another cluster.
+    """
+    with parsing_responses():
+        detach_old_volumes(api, desired)
+        existing = {raw["id"]: raw for raw in api.list_all(SERVERS)}
+        new = {key: raw for key, raw in existing.items() if is_created_by(raw, desired.restore_id)}
+        locations = {raw["location"]["name"] for raw in new.values()}
+    volumes = list_volumes(api)
+    for volume_id in desired.volumes:
+        volume = volumes.get(str(volume_id))
+        if volume is None or volume.location not in locations:
+            problem = f"is in {volume.location}, where no new server is" if volume else "no longer exists"
+            raise PreflightFailed(
+                f"Hetzner volume {volume_id} {problem}", "run --destroy, then restore again with --volumes backup"
+            )
+        if volume.server is not None and volume.server not in new:
+            server = existing.get(volume.server, {}).get("name", volume.server)
+            raise PreflightFailed(
+                f"Hetzner volume {volume_id} is attached to {server}, which may be using it",
+                f"power off {server}, run hcloud volume detach {volume_id}, then continue with --resume",
+            )

@@ -12,8 +12,8 @@ from drkit.providers.resource_planner import parse_network
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.providers.desired_resources import DesiredNetwork, DesiredResources, SshKey
     from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from drkit.providers.provider import DesiredNetwork, DesiredResources, SshKey
 
 
 NETWORKS, FIREWALLS, KEYS, GROUPS = "networks", "firewalls", "ssh_keys", "placement_groups"
@@ -112,7 +112,8 @@ def _network_body(network: DesiredNetwork) -> dict[str, Any]:
     return {
         "ip_range": network.ip_range,
         "subnets": [
-            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.network_zone} for subnet in network.subnets
+            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.network_zone}
+            for subnet in network.subnets
         ],
         "routes": [{"destination": route.destination, "gateway": route.gateway} for route in network.routes],
     }

@@ -85,7 +85,7 @@ def connect(token: str, reporter: Reporter | None = None, *, timeout: float = 0.
     return HetznerApi(token, endpoint(), reporter or PlainReporter(), timeout=timeout, storage_boxes=True)
 
 
-def account_of(url: str) -> str | None:
+def parse_account(url: str) -> str | None:
     """Return the main account (``u123``) that a vault's address names, or None if it names no Storage Box."""
     parts = urlsplit(url)
     label, _, domain = (parts.hostname or "").partition(".")
@@ -100,7 +100,7 @@ def find_storage_box(api: HetznerApi, url: str) -> StorageBox | None:
     Raises:
         ProviderFailed: the API is unreachable or refuses the token.
     """
-    account = account_of(url) or urlsplit(url).username
+    account = parse_account(url) or urlsplit(url).username
     if account is None:
         return None
     with parsing_responses():
@@ -126,7 +126,7 @@ def vault_names(config: Config) -> list[str]:
         name
         for name, vault in config.vaults.items()
         if name not in config.shares
-        and (vault.storage_box.token or (account_of(vault.url) and not config.drills.in_lab))
+        and (vault.storage_box.token or (parse_account(vault.url) and not config.drills.in_lab))
     ]
 
 

@@ -26,7 +26,7 @@ from drkit.common.errors import SourceFailed
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import StatementFailed
 from drkit.restore.databases import cnpg_recreate
-from drkit.restore.engine.step_details import RolesDetails
+from drkit.restore.engine.step_graph import RolesDetails
 from drkit.restore.nodes.stale_objects import CLUSTERS, SECRETS
 from drkit.restore.plan import cluster_plan, database_plan
 
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from drkit.restore.engine.executor import StepAction, StepCall
 
 
-_SOURCE = "drkit-recovered"
+_EXTERNAL_CLUSTER = "drkit-recovered"
 _START_SECONDS = 600.0
-_BYTES_PER_SECOND = 5 * 1024**2
-_BLOCK = 256 * 1024
-_POSTGRES_ID = 26
-_SERVER = """until [ -e /controller/complete ]; do sleep 0.5; done
+_MIN_CLONE_BYTES_PER_SECOND = 5 * 1024**2
+_BLOCK_BYTES = 256 * 1024
+_DEFAULT_UID_AND_GID = 26
+_DONOR_SCRIPT = """until [ -e /controller/complete ]; do sleep 0.5; done
 cd /controller && mkdir -p run && chmod 700 data || exit
 printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
 postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
@@ -54,7 +54,7 @@ postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null -
 exit $?
 """
 """The shell stays PID 1. PostgreSQL would take each killed orphan of a ``pods/exec`` for a crashed backend."""
-_UPLOAD = """[ "$(uname -m)" = {architecture} ] || {{ echo "the node has another architecture" >&2; exit 1; }}
+_UPLOAD_SCRIPT = """[ "$(uname -m)" = {architecture} ] || {{ echo "the node has another architecture" >&2; exit 1; }}
 cd /controller && mkdir data && head -c {size} | tar -xiC data && touch complete || exit
 for second in $(seq 300); do pg_isready -qh /controller/run && exit; sleep 1; done; exit 1"""
 _CHANGED_COLLATIONS = """
@@ -84,13 +84,15 @@ def create_or_clone(
             replacement = cloning_replacement(cluster, replacement)
         except (SourceFailed, StatementFailed) as error:
             call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
-    seconds = cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _BYTES_PER_SECOND
+    seconds = (
+        cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
+    )
     primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
     _remove_donor(api, cluster)
     source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
-    if source == _SOURCE:
+    if source == _EXTERNAL_CLUSTER:
         call.note(f"{cluster} is an exact copy of the recovered server")
-    return {"primary": primary.pod, "cloned": str(cluster) if source == _SOURCE else ""}
+    return {"primary": primary.pod, "cloned": str(cluster) if source == _EXTERNAL_CLUSTER else ""}
 
 
 def unless_cloned(action: StepAction) -> StepAction:
@@ -110,13 +112,17 @@ def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluste
     application = {key: spec["bootstrap"]["initdb"][key] for key in ("database", "owner", "secret")}
     login = {"host": _donor_name(cluster), "user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca"}
     external = {
-        "name": _SOURCE,
+        "name": _EXTERNAL_CLUSTER,
         "connectionParameters": login,
         "sslKey": {"name": secret_names["replicationTLSSecret"], "key": "tls.key"},
         "sslCert": {"name": secret_names["replicationTLSSecret"], "key": "tls.crt"},
         "sslRootCert": {"name": secret_names["serverCASecret"], "key": "ca.crt"},
     }
-    spec = {**spec, "bootstrap": {"pg_basebackup": {"source": _SOURCE, **application}}, "externalClusters": [external]}
+    spec = {
+        **spec,
+        "bootstrap": {"pg_basebackup": {"source": _EXTERNAL_CLUSTER, **application}},
+        "externalClusters": [external],
+    }
     return replace(replacement, cluster={**replacement.cluster, "spec": spec})
 
 
@@ -139,14 +145,14 @@ def _donor_paths(cluster: PostgresCluster) -> list[str]:
 
 def _donor_objects(cluster: PostgresCluster, spec: Object, image: str) -> list[Object]:
     labels, secret_names = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
-    user, group = spec.get("postgresUID", _POSTGRES_ID), spec.get("postgresGID", _POSTGRES_ID)
+    user, group = spec.get("postgresUID", _DEFAULT_UID_AND_GID), spec.get("postgresGID", _DEFAULT_UID_AND_GID)
     keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
     files = [{"secret": {"name": name, "items": [{"key": key, "path": key} for key in items]}} for name, items in keys]
     container = {
         "name": CONTAINER,
         "image": spec.get("imageName") or image,
         "imagePullPolicy": spec.get("imagePullPolicy", "IfNotPresent"),
-        "command": ["sh", "-c", _SERVER],
+        "command": ["sh", "-c", _DONOR_SCRIPT],
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
         "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in ("controller", "tls")],
     }
@@ -187,7 +193,7 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
     if any("Egress" in fields.items(policy, "spec", "policyTypes") for policy in policies):
         raise SourceFailed("a network policy restricts outgoing connections in its namespace")
     for secret in set(_certificate_secrets(cluster, spec).values()):
-        _require_valid(api.get(SECRETS.object_path(cluster.namespace, secret)))
+        _require_valid_certificate(api.get(SECRETS.object_path(cluster.namespace, secret)))
     for path, manifest in zip(paths, _donor_objects(cluster, spec, physical["image"]), strict=True):
         api.create(path.rpartition("/")[0], manifest)
     deadline = time.monotonic() + _START_SECONDS
@@ -201,12 +207,12 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
 
 def _upload_files(api: KubeClient, cluster: PostgresCluster, physical: Mapping[str, str]) -> None:
     file = Path(physical["file"])
-    script = _UPLOAD.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
+    script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
     with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:
         with file.open("rb") as content:
-            while block := content.read(_BLOCK):
+            while block := content.read(_BLOCK_BYTES):
                 remote.write(block)
-        while os.read(remote.fileno(), _BLOCK):
+        while os.read(remote.fileno(), _BLOCK_BYTES):
             pass
         remote.finish()
 
@@ -220,7 +226,7 @@ def _require_same_collations(server: PodDatabase) -> None:
                 raise SourceFailed(f"the image has another version of the collation {changed[0]}")
 
 
-def _require_valid(secret: Object) -> None:
+def _require_valid_certificate(secret: Object) -> None:
     from cryptography import x509  # noqa: PLC0415 - slow import
 
     text = fields.text(secret, "data", "tls.crt") or fields.text(secret, "data", "ca.crt")

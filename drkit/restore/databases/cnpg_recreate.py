@@ -21,8 +21,7 @@ from urllib.parse import quote
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
-from drkit.cluster.kube.operations import Operation, perform_operation
+from drkit.cluster.kube.api import Operation, get_if_exists, perform_operation
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement

@@ -15,13 +15,12 @@ from drkit.postgres.database_access import NetworkDatabase
 from drkit.restore.context import parse_cluster_name
 from drkit.restore.databases import load_and_verify, target_database
 from drkit.restore.databases.cnpg_clone import unless_cloned
-from drkit.restore.databases.failover_retry import PrimaryDestination
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.staging_database import application_name
-from drkit.restore.databases.target_database import TargetDatabase
+from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_details import DatabaseDetails, RolesDetails
+from drkit.restore.engine.step_graph import DatabaseDetails, RolesDetails
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
 
@@ -62,7 +61,7 @@ class DatabaseRestore:
     ) -> None:
         self._config, self._vaults, self._plan = config, vaults, restore_plan
         self._sources, self._dsns = sources, dsns
-        self._opened: dict[str, AbstractContextManager[VaultReader]] = {}
+        self._prefetched: dict[str, AbstractContextManager[VaultReader]] = {}
 
     @contextmanager
     def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
@@ -89,7 +88,7 @@ class DatabaseRestore:
             source = self._source(step)
             if history.steps.get(step.id) != journal.DONE:
                 reader = stack.enter_context(self._vaults[source.vault].open(source.archive))
-                self._opened[source.name] = nullcontext(reader)
+                self._prefetched[source.name] = nullcontext(reader)
 
     def _preflight(self, history: RestoreHistory) -> None:
         """Check all databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
@@ -128,7 +127,7 @@ class DatabaseRestore:
     def _load(self, call: StepCall) -> dict[str, Any]:
         database = self._target_database(call.step)
         # A prefetched archive can be read only once, so a retry reopens it.
-        opened = self._opened.pop(database.source.name, None)
+        opened = self._prefetched.pop(database.source.name, None)
         staging = self._config.staging or Path(gettempdir())
         origin = DumpOrigin(self._vaults[database.source.vault], opened, staging, call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.

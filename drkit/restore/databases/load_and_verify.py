@@ -26,7 +26,6 @@ from drkit.postgres.sql_session import (
     quote_literal,
     try_statement,
 )
-from drkit.restore.databases.failover_retry import retry_on_failover, wait_for_replicas
 from drkit.restore.databases.staging_database import (
     database_exists,
     drop_staging,
@@ -46,7 +45,9 @@ from drkit.restore.databases.target_database import (
     fetch_one,
     maintenance_session,
     require_empty,
+    retry_on_failover,
     server_major,
+    wait_for_replicas,
 )
 
 if TYPE_CHECKING:
@@ -99,14 +100,14 @@ def create_roles(
         with maintenance_session(server) as session:
             statements = roles.missing_role_statements(script, _list_roles(session), names)
             session.execute("begin")
-            reasons = _try_each(session, statements)
+            reasons = _try_statements(session, statements)
             # The operator may be creating the same roles concurrently, and existing roles are never changed.
             for _attempt in range(_ROLE_ATTEMPTS):
                 if _list_roles(session).isdisjoint(roles.created_roles(reasons)):
                     break
                 session.execute("rollback and chain")
                 statements = roles.missing_role_statements(script, _list_roles(session), names)
-                reasons = _try_each(session, statements)
+                reasons = _try_statements(session, statements)
             refused = [
                 RefusedObject(what="a role definition", reason=reason, statement=f"{hide_credentials(statement)};")
                 for statement, reason in reasons.items()
@@ -123,7 +124,7 @@ def create_roles(
     return created
 
 
-def _try_each(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
+def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
     """Run statements in the open transaction, and return the reason for each refused one."""
     reasons = {}
     for statement in statements:
@@ -234,7 +235,7 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
     return [f"properties of database {name}: {text}{reasons}" for text in remaining]
 
 
-def _execute_in_encoding(statement: str, session: SqlSession, outside: SqlSession) -> None:
+def _execute_in_encoding(statement: str, session: SqlSession, maintenance: SqlSession) -> None:
     """Run a statement inside the database, so that its text is stored in that database's encoding.
 
     If the encoding cannot represent the statement, for example the database's own name, use the maintenance session.
@@ -244,7 +245,7 @@ def _execute_in_encoding(statement: str, session: SqlSession, outside: SqlSessio
     except StatementFailed as error:
         if error.sqlstate != UNTRANSLATABLE_CHARACTER:
             raise
-        outside.execute(statement)
+        maintenance.execute(statement)
 
 
 @contextmanager

@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, cast
 from pydantic import TypeAdapter
 
 from drkit.backup import final_backup
-from drkit.backup.continuous.archiver import WalSpool, run_or_request
-from drkit.backup.continuous.maintenance import MAX_LAG_SECONDS, streams_of
-from drkit.backup.continuous.recovery import recover
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.sources.dsn_databases import open_dump
+from drkit.backup.wal_archiver import WalSpool, run_or_request
+from drkit.backup.wal_maintenance import MAX_LAG_SECONDS, streams_with_source
+from drkit.backup.wal_recovery import recover
 from drkit.common import process, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint
-from drkit.points import archive_names, wal_windows
+from drkit.points import archive_names, wal_archive
 from drkit.points.descriptor import OK, Descriptor, SourceEntry, Summary
 from drkit.points.point import Point
 from drkit.points.selection import matches_selector
@@ -42,8 +42,7 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
     from drkit.points.catalog import Catalog
-    from drkit.points.wal_archive import WalArchive
-    from drkit.points.wal_windows import RecoveryWindow, WalRecord
+    from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalRecord
     from drkit.postgres.scratch.server import ScratchServer
     from drkit.restore.request import RestoreRequest
     from drkit.vault.vault import ArchiveInput, Vault
@@ -53,8 +52,10 @@ RECOVERED = "(recovered)"
 """The vault of recovered sources. No configured vault can have this name."""
 _DESCRIPTOR = "descriptor.json"
 _RESUME_PERIOD = timedelta(days=14)
-_BLOCK = 1024 * 1024
-_UNLOGGED = "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
+_BLOCK_BYTES = 1024 * 1024
+_LIST_UNLOGGED_TABLES = (
+    "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
+)
 
 
 class _RecoveredFiles:
@@ -70,7 +71,7 @@ RECOVERED_FILES = cast("Vault", _RecoveredFiles())
 
 
 @dataclass(frozen=True)
-class _Choice:
+class _SelectedStream:
     """A WAL stream, its usable windows in order of preference, and its database names by source."""
 
     stream: str
@@ -89,7 +90,7 @@ class PointInTimeRecovery:
     def describe(self, catalog: Catalog) -> list[str]:
         """Return what ``recover`` would do, and its warnings."""
         lines = []
-        for choice in self._choose(catalog):
+        for choice in self._select_streams(catalog):
             end = choice.windows[0].end
             time = format_timestamp(min(end, self._request.at or end))
             lines.append(f"{choice.stream} is first recovered to {time} from its WAL, which replaces its dumps above")
@@ -104,10 +105,10 @@ class PointInTimeRecovery:
         if self._archive.config.continuous and self._request.point == LATEST:
             self._store_local_wal()
         points = []
-        for choice in self._choose(catalog):
+        for choice in self._select_streams(catalog):
             for window in choice.windows[:2]:
                 try:
-                    points.append(self._recover(choice, window, physical=physical))
+                    points.append(self._recover_stream(choice, window, physical=physical))
                     break
                 except (DrkitError, OSError) as error:
                     hint = f" ({error.hint})" if isinstance(error, DrkitError) and error.hint else ""
@@ -145,7 +146,7 @@ class PointInTimeRecovery:
             not only or any(matches_selector(entry, selector) for selector in only)
         )
 
-    def _choose(self, catalog: Catalog) -> Iterator[_Choice]:
+    def _select_streams(self, catalog: Catalog) -> Iterator[_SelectedStream]:
         sources = [source for entry in self._archive.config.continuous for source in source_names(entry)]
         if not sources or self._request.point != LATEST:
             return
@@ -158,42 +159,46 @@ class PointInTimeRecovery:
             self.warnings.append(f"cannot read the archived WAL, so writes after the dumps are missing: {error}")
             return
         self.warnings += dict.fromkeys(damage.values())
-        streams = {source: next(iter(streams_of(listing, source)), "") for source in sources}
+        streams = {source: next(iter(streams_with_source(listing, source)), "") for source in sources}
         self.warnings += [f"{source} has no archived WAL, only dumps" for source in sources if not streams[source]]
         for stream in sorted(set(streams.values()) - {""}):
             records = listing.streams[stream]
             databases = {source: name for record in records for source, name in record.databases.items()}
             selected = set(filter(self._is_selected, databases))
-            if selected and (windows := self._windows(stream, records, _dump_time(catalog, selected, self._request))):
-                yield _Choice(stream, windows, databases)
+            if selected and (
+                windows := self._usable_windows(stream, records, _dump_time(catalog, selected, self._request))
+            ):
+                yield _SelectedStream(stream, windows, databases)
 
-    def _windows(self, stream: str, records: list[WalRecord], dumped: datetime | None) -> list[RecoveryWindow]:
-        at, available = self._request.at, wal_windows.recovery_windows(records)
-        windows = wal_windows.windows_for(available, at)
+    def _usable_windows(
+        self, stream: str, records: list[WalRecord], dump_time: datetime | None
+    ) -> list[RecoveryWindow]:
+        at, available = self._request.at, wal_archive.recovery_windows(records)
+        windows = wal_archive.windows_for(available, at)
         if not windows:
             self.warnings.append(f"{stream} has no base backup from before that time, so its dumps are restored")
             return []
         end, newest = windows[0].end, max(mark.time for record in records for mark in record.marks)
         message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
         if at and end < at and end < newest and not self._request.accept_incomplete:
-            covered = ", ".join(f"{first} to {last}" for first, last in wal_windows.periods(available))
+            covered = ", ".join(f"{first} to {last}" for first, last in wal_archive.recoverable_periods(available))
             raise NoSuchPoint(
                 f"{message}: {format_timestamp(at)} is in a gap of its WAL; nothing was changed",
                 f"choose a time from {covered}; or take the last state before it with --accept-incomplete",
             )
-        if dumped and dumped > end:
+        if dump_time and dump_time > end:
             self.warnings.append(f"{message}, so its newer dumps are restored")
             return []
         system = windows[0].base.end.system
         replaced = [window.end for window in available if window.base.end.system != system and window.end < end]
-        if replaced and not (dumped and dumped > max(replaced)):
+        if replaced and not (dump_time and dump_time > max(replaced)):
             time = format_timestamp(max(replaced))
             self.warnings.append(f"{stream} was recreated after its last dump; for the old server's data: --at {time}")
         if end < newest and not at:
             self.warnings.append(f"{message}: its later WAL follows a gap")
         return windows
 
-    def _recover(self, choice: _Choice, window: RecoveryWindow, *, physical: bool) -> Point:
+    def _recover_stream(self, choice: _SelectedStream, window: RecoveryWindow, *, physical: bool) -> Point:
         at, config = self._request.at, self._archive.config
         clusters = (entry for entry in config.continuous if isinstance(entry, CnpgDatabase))
         cluster = next((entry for entry in clusters if entry.cnpg == choice.stream), None)
@@ -207,8 +212,8 @@ class PointInTimeRecovery:
             if physical and cluster and cluster.databases is None:
                 details["physical"] = _export_files(scratch, directory, window)
             options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
-            with _client(scratch, "template1", "pg_dumpall", options) as output:
-                roles = _save(output, f"globals/{choice.stream}", "globals.sql", directory)
+            with _run_client(scratch, "template1", "pg_dumpall", options) as output:
+                roles = _save_source(output, f"globals/{choice.stream}", "globals.sql", directory)
         if recovered.time < (at or datetime.now(UTC) - timedelta(seconds=MAX_LAG_SECONDS)):
             self.warnings.append(f"the WAL of {choice.stream} ends at {time}")
         descriptor = Descriptor(point, config.cluster.name, time, time, (*sources, replace(roles, details=details)), {})
@@ -217,7 +222,7 @@ class PointInTimeRecovery:
         return _as_point(descriptor)
 
     def _dump_databases(
-        self, scratch: ScratchServer, choice: _Choice, directory: Path, time: str, *, is_cnpg: bool
+        self, scratch: ScratchServer, choice: _SelectedStream, directory: Path, time: str, *, is_cnpg: bool
     ) -> list[SourceEntry]:
         with scratch.dsn("template1").connect() as session:
             final_backup.reopen_all(session)
@@ -238,12 +243,12 @@ class PointInTimeRecovery:
 
     def _dump(self, scratch: ScratchServer, source: str, database: str, directory: Path) -> SourceEntry:
         with scratch.dsn(database).connect() as session:
-            if unlogged := ", ".join(name for (name,) in session.execute(_UNLOGGED)):
+            if unlogged := ", ".join(name for (name,) in session.execute(_LIST_UNLOGGED_TABLES)):
                 self.warnings.append(f"{source}: unlogged tables are empty; only dumps (--point) have them: {unlogged}")
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
         content = self._archive.config.proofs == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, content=content) as dump:
-            return replace(_save(dump, source, "database.dump", directory), details=dump.details())
+            return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
 
 
 def _dump_time(catalog: Catalog, sources: set[str], request: RestoreRequest) -> datetime | None:
@@ -267,12 +272,16 @@ class _RecoveredDatabase(NetworkDatabase):
 
     @contextmanager
     def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:  # noqa: ARG002 - the client matches
-        with _client(self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]) as output:
+        with _run_client(
+            self.scratch, self.database, "pg_dump", ["--format=custom", "--compress=0", *arguments]
+        ) as output:
             yield output
 
 
 @contextmanager
-def _client(scratch: ScratchServer, database: str, program: str, options: Sequence[str]) -> Iterator[LocalDumpProcess]:
+def _run_client(
+    scratch: ScratchServer, database: str, program: str, options: Sequence[str]
+) -> Iterator[LocalDumpProcess]:
     with libpq_environment(scratch.dsn(database)) as (env, _):
         child = process.spawn([*scratch.client(program), *options], env=env)
     try:
@@ -283,15 +292,15 @@ def _client(scratch: ScratchServer, database: str, program: str, options: Sequen
 
 def _export_files(scratch: ScratchServer, directory: Path, window: RecoveryWindow) -> dict[str, str]:
     options = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast", "--no-manifest")
-    with _client(scratch, "template1", "pg_basebackup", options) as output:
-        entry = _save(output, "physical", "base.tar", directory)
+    with _run_client(scratch, "template1", "pg_basebackup", options) as output:
+        entry = _save_source(output, "physical", "base.tar", directory)
     return {"file": entry.archive, "image": window.base.server.image, "architecture": window.base.server.architecture}
 
 
-def _save(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
+def _save_source(stream: ArchiveInput, source: str, file_name: str, directory: Path) -> SourceEntry:
     path, digest, size = directory / archive_names.slug(source), hashlib.sha256(), 0
     with path.open("xb") as file:
-        while block := os.read(stream.fileno(), _BLOCK):
+        while block := os.read(stream.fileno(), _BLOCK_BYTES):
             size += file.write(block)
             digest.update(block)
         file.flush()

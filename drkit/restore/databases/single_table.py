@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from drkit.restore.databases.target_database import TargetDatabase
 
 
-_ROWS = "pg_temp.drkit_rows"
+_TEMP_TABLE = "pg_temp.drkit_rows"
 _MAX_NAME_BYTES = 63
 _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
 _TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
@@ -78,16 +78,16 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
             if "lc_monetary" in source.details["session"]:
                 settings["lc_monetary"] = source.details["session"]["lc_monetary"]
             data = [
-                replace(entry, copy=_COPY_TARGET.sub(f"COPY {_ROWS}".encode(), entry.copy))
+                replace(entry, copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
                 for entry in toc.entries
                 if entry.kind == TABLE_DATA and toc.name(entry) in row_counts
             ]
             columns = ", ".join(f"{name} {definition}" for name, definition in _columns(toc, table).items())
-            rows = f"select * from {_ROWS} as {quote_identifier(old[1])} where ({request.where or 'true'}\n)"  # noqa: S608 - the user's own
-            before = f"{set_statement(settings, local=True)} create table {_ROWS} ({columns});"
+            rows = f"select * from {_TEMP_TABLE} as {quote_identifier(old[1])} where ({request.where or 'true'}\n)"  # noqa: S608 - the user's own
+            before = f"{set_statement(settings, local=True)} create table {_TEMP_TABLE} ({columns});"
             before += f"create table {_quote(new)} as {rows} with no data;"
-            after = f"{_require_count(sum(row_counts.values()))} insert into {_quote(new)} {rows};"
-            dump.run_atomically(program, data, before=before, after=after + _protect(toc, table, _quote(new)))
+            after = f"{_count_check_sql(sum(row_counts.values()))} insert into {_quote(new)} {rows};"
+            dump.run_atomically(program, data, before=before, after=after + _ownership_sql(toc, table, _quote(new)))
         scan = TableScan(statement=f"copy {_quote(new)} to stdout")
         session.scan(scan)
         return fetch_one(session, find_new)[0], scan.rows
@@ -113,14 +113,14 @@ def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, .
     return counts
 
 
-def _require_count(expected: int) -> str:
+def _count_check_sql(expected: int) -> str:
     return (
-        f"do $$ begin if (select pg_catalog.count(*) from {_ROWS}) <> {int(expected)} then"  # noqa: S608 - a number
+        f"do $$ begin if (select pg_catalog.count(*) from {_TEMP_TABLE}) <> {int(expected)} then"  # noqa: S608 - a number
         f" raise 'the dump does not have the {int(expected)} rows of its fingerprint'; end if; end $$;"
     )
 
 
-def _protect(toc: Toc, table: TocEntry, new: str) -> str:
+def _ownership_sql(toc: Toc, table: TocEntry, new: str) -> str:
     """Return the statements that give the new table to the original's owner, and to no other role."""
     owner = toc.text(table.owner)
     body = f"""declare grantee text; begin

@@ -17,7 +17,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.postgres.connection import APPLICATION
+from drkit.postgres.connection import APPLICATION_NAME
 from drkit.postgres.source_settings import neutralize_session
 from drkit.postgres.sql_session import (
     DUPLICATE_DATABASE,
@@ -97,7 +97,7 @@ def _other_applications(session: SqlSession, server: DatabaseServer) -> list[str
 
 def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementFailed) -> TargetNotEmpty:
     staging = staging_server(server)
-    if any(name.startswith(APPLICATION) for name in _other_applications(session, staging)):
+    if any(name.startswith(APPLICATION_NAME) for name in _other_applications(session, staging)):
         return TargetNotEmpty(
             f"{server.display_name} is being restored by another drkit: {error}", in_use_hint(session, staging)
         )
@@ -211,7 +211,7 @@ def application_name(restore_id: str) -> str:
 
     The id must be shorter than 50 characters, because PostgreSQL truncates the name at 63.
     """
-    return f"{APPLICATION} {restore_id}"
+    return f"{APPLICATION_NAME} {restore_id}"
 
 
 def terminate_stale_sessions(session: SqlSession, server: DatabaseServer) -> int:
@@ -220,7 +220,7 @@ def terminate_stale_sessions(session: SqlSession, server: DatabaseServer) -> int
     The sessions exit asynchronously. No other step of the restore may be using the database. Nothing is terminated if
     the server's application name carries no restore id.
     """
-    if server.application == APPLICATION:
+    if server.application == APPLICATION_NAME:
         return 0
     clause = f"{_SESSIONS}{quote_literal(server.database)} and application_name = {quote_literal(server.application)}"
     return len(session.execute(f"select pg_catalog.pg_terminate_backend(pid) {clause}").fetchall())

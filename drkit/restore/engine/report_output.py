@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _STYLE = Path(__file__).with_name("restore_report.css")
 
-OTHER = "other"
+_OTHER_CATEGORY = "other"
 _WIDTH = 1080.0
 _CHAR_WIDTH = 7.3
 """In pixels, for the 12 px monospace font of the labels."""
@@ -85,8 +85,10 @@ class _Page:
         yield render_waterfall(report)
         yield '</div>\n<figcaption><ul class="legend">'
         runs = (*report.steps, *report.aborted)
-        present = {ACTION_CATEGORIES.get(run.action, OTHER) for run in runs}
-        for category in (name for name in (*dict.fromkeys(ACTION_CATEGORIES.values()), OTHER) if name in present):
+        present = {ACTION_CATEGORIES.get(run.action, _OTHER_CATEGORY) for run in runs}
+        for category in (
+            name for name in (*dict.fromkeys(ACTION_CATEGORIES.values()), _OTHER_CATEGORY) if name in present
+        ):
             yield f'<li><i class="{category}"></i>{category}</li>'
         yield '<li><i class="critical"></i>◆ on the critical path</li>'
         if report.aborted:
@@ -222,7 +224,7 @@ class _Waterfall:
         y = _TOP + self._rows[run.id] * _ROW_HEIGHT + (_ROW_HEIGHT - _BAR_HEIGHT) / 2
         left, width = self._span(run)
         done = run.completed
-        classes = ["bar", ACTION_CATEGORIES.get(run.action, OTHER)]
+        classes = ["bar", ACTION_CATEGORIES.get(run.action, _OTHER_CATEGORY)]
         classes += ["critical"] if done and run.id in self._report.critical.steps else []
         shape = f'x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{_BAR_HEIGHT:g}" rx="2"'
         yield f'<g class="run"><rect class="{" ".join(classes)}" {shape}/>'

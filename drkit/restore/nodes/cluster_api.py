@@ -7,33 +7,36 @@ from __future__ import annotations
 
 import threading
 import time
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.operations import patch_if_exists, perform_operation
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
-from drkit.cluster.nodes.connect import is_port_open
+from drkit.cluster.nodes.inventory import is_port_open
 from drkit.common import process
-from drkit.common.errors import ClusterBusy, KubeUnreachable, RestoreFailed
+from drkit.common.errors import ClusterBusy, DrkitError, KubeUnreachable, RestoreFailed
+from drkit.common.text_format import join_truncated, printable
 from drkit.restore.nodes import install_k3s, stale_objects
 from drkit.restore.objects.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
 from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import ExitStack
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
     from drkit.cluster.kube.client import HttpApi
     from drkit.cluster.kube.kubeconfig import ApiAccess
     from drkit.cluster.nodes.node import Node
-    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.executor import StepAction, StepCall
+    from drkit.restore.engine.step_graph import RestorePlan
     from drkit.restore.nodes.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
 
 
@@ -41,6 +44,16 @@ _CLEANUP_ROUNDS: Final = 5
 _NO_NETWORK: Final = "container runtime network not ready"
 _POLL_SECONDS: Final = 1.0
 _KUBE_SYSTEM: Final = "/api/v1/namespaces/kube-system"
+
+
+_PULL_FAILURE_REASONS = frozenset({"ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"})
+_STARTING_REASONS = frozenset({"ContainerCreating", "PodInitializing"})
+_PULL_WAIT_SECONDS = 10.0
+"""How long the last step waits for starting pods. A registry refuses a pull much sooner than it completes one."""
+_PULL_POLL_SECONDS = 0.5
+_MAX_LISTED_PODS = 5
+_MAX_LINE_CHARS = 600
+_PULL_HINT = "push the image again or fix the pull secret; Kubernetes retries by itself"
 
 
 @dataclass(frozen=True)
@@ -250,3 +263,76 @@ def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
 def list_items(api: KubeApi, path: str) -> Sequence[Object]:
     """Return the items of all pages of a list request."""
     return [item for page in api.pages(path) for item in page["items"]]
+
+
+def report_image_pulls(
+    actions: Mapping[str, StepAction], plan: RestorePlan, connect: Callable[[StepCall], KubeApi | None]
+) -> dict[str, StepAction]:
+    """Return the actions, extended so that a failing step and the plan's last step name the failed pulls.
+
+    Args:
+        connect: returns the target's API, or None if it has not come up yet.
+    """
+
+    def run(action: StepAction, call: StepCall) -> Mapping[str, Any] | None:
+        try:
+            result = action.run(call)
+        except DrkitError as error:
+            if error.transient or process.is_stopping():
+                raise
+            if failures := _find_pull_failures(partial(connect, call), plan, seconds=0):
+                error.message = "\n".join((error.message, *failures))
+                error.hint = "\n".join(filter(None, (error.hint, _PULL_HINT)))
+            raise
+        if call.step == plan.steps[-1]:
+            for failure in _find_pull_failures(partial(connect, call), plan, seconds=_PULL_WAIT_SECONDS):
+                call.warn(f"{failure}; {_PULL_HINT}")
+        return result
+
+    return {name: replace(action, run=partial(run, action)) for name, action in actions.items()}
+
+
+def _find_pull_failures(connect: Callable[[], KubeApi | None], plan: RestorePlan, *, seconds: float) -> list[str]:
+    is_full, namespaces = plan.mode != PARTIAL, _selected_namespaces(plan)
+    deadline = time.monotonic() + seconds
+    try:
+        api = connect() if is_full or namespaces else None
+        while api is not None:
+            pods = [pod for pod in list_items(api, "/api/v1/pods") if is_full or fields.namespace(pod) in namespaces]
+            starting = any(reason in _STARTING_REASONS for pod in pods for _, reason, _ in _waiting_containers(pod))
+            if not starting or time.monotonic() >= deadline:
+                return describe_pull_failures(pods)
+            process.pause(_PULL_POLL_SECONDS)
+    except (DrkitError, process.DeadlineExceeded):
+        pass  # a diagnosis must neither hide the step's own error nor fail a finished restore
+    return []
+
+
+def _selected_namespaces(plan: RestorePlan) -> set[str]:
+    renamed = dict(plan.request.namespaces)
+    names = (selector.partition("/")[0] for selector in plan.request.objects)
+    return {renamed.get(name, name) for name in names}
+
+
+def describe_pull_failures(pods: Iterable[Object]) -> list[str]:
+    """Return one line for each image that cannot be pulled, with its pods and the kubelet's reason."""
+    users: dict[str, set[str]] = {}
+    reasons: dict[str, str] = {}
+    for pod in pods:
+        for image, reason, message in _waiting_containers(pod):
+            if reason in _PULL_FAILURE_REASONS:
+                users.setdefault(image, set()).add(f"{fields.namespace(pod)}/{fields.name(pod)}")
+                reasons[image] = f"{reason}: {message}" if message else reason
+    lines = (
+        f"cannot pull the image {image} for {join_truncated(sorted(names), _MAX_LISTED_PODS)}: {reasons[image]}"
+        for image, names in sorted(users.items())
+    )
+    # Image names and registry messages are untrusted.
+    return [printable(line)[:_MAX_LINE_CHARS] for line in lines]
+
+
+def _waiting_containers(pod: Object) -> Iterator[tuple[str, str, str]]:
+    for key in ("initContainerStatuses", "containerStatuses"):
+        for status in fields.items(pod, "status", key):
+            if waiting := fields.mapping(status, "state", "waiting"):
+                yield status.get("image", ""), waiting.get("reason", ""), waiting.get("message", "")

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.kubeconfig import ApiAccess
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.sections import K3sInstallation
-    from drkit.restore.engine.step_details import Role
+    from drkit.restore.engine.step_graph import Role
     from drkit.restore.nodes.rewrite_config import NodeSetup
 
 
@@ -64,7 +64,7 @@ if ! [ -e "$1" ]; then
 fi
 cat "$1"
 """
-_GENERATE_SCRIPT = """
+_GENERATE_CREDENTIAL_SCRIPT = """
 umask 077
 if ! [ -e "$1" ]; then
     head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \\n' >"$1.$$" && sync "$1.$$" && mv "$1.$$" "$1" || exit 1
@@ -183,7 +183,7 @@ def parse_marker(content: bytes) -> str:
 
 def ensure_new_token(node: Node) -> str:
     """Generate a new cluster token on the first server, or return the one generated earlier."""
-    return register_secret(run_script(node, _GENERATE_SCRIPT, NEW_TOKEN_PATH).strip())
+    return register_secret(run_script(node, _GENERATE_CREDENTIAL_SCRIPT, NEW_TOKEN_PATH).strip())
 
 
 def require_marker(node: Node, restore_id: str) -> None:

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.backup.datastore.detect import bootstrap_key_for
 from drkit.cluster import k3s, referenced_files
+from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
 from drkit.cluster.nodes.file_archive import NodeFile
-from drkit.cluster.patches.addons import OWNED_MANIFEST_PREFIX
 from drkit.common.errors import WrongKey
 from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from drkit.restore.engine.step_details import Role
+    from drkit.restore.engine.step_graph import Role
     from drkit.restore.nodes.config_editor import K3sConfigEditor
 
 
@@ -141,18 +141,18 @@ def find_old_node(topology: Mapping[str, Any], name: str, files: Mapping[str, No
     )
 
 
-def address_replacer(moved: Mapping[str, str]) -> Callable[[str], str]:
+def address_replacer(new_addresses: Mapping[str, str]) -> Callable[[str], str]:
     """Return a function that replaces old IP addresses in a text, matching complete addresses only."""
-    if not moved:
+    if not new_addresses:
         return lambda text: text
     alternatives = "|".join(
         rf"(?<![0-9A-Fa-f:]){re.escape(address)}(?![0-9A-Fa-f:])"
         if ":" in address
         else rf"(?<![0-9.]){re.escape(address)}(?![0-9]|\.[0-9])"
-        for address in moved
+        for address in new_addresses
     )
     pattern = re.compile(alternatives)
-    return lambda text: pattern.sub(lambda match: moved[match[0]], text)
+    return lambda text: pattern.sub(lambda match: new_addresses[match[0]], text)
 
 
 def inherited_files(
@@ -198,7 +198,7 @@ def _token_files(
 
 
 def _restore_referenced(
-    files: Mapping[str, NodeFile], unit: str, moved: Mapping[str, str]
+    files: Mapping[str, NodeFile], unit: str, new_addresses: Mapping[str, str]
 ) -> tuple[dict[str, NodeFile], list[str]]:
     """Return the files that the settings name, with new addresses in text files, and notes for the user."""
     referenced = referenced_files.find_referenced_files({path: file.content for path, file in files.items()}, unit)
@@ -206,7 +206,7 @@ def _restore_referenced(
     for path in sorted(referenced.present):
         restored[path] = file = files[path]
         text = file.content.decode(errors="surrogateescape")
-        content = address_replacer(moved)(text).encode(errors="surrogateescape")
+        content = address_replacer(new_addresses)(text).encode(errors="surrogateescape")
         if content != file.content and b"\0" not in content:
             restored[path] = replace(file, content=content)
             notes.append(f"{path} now uses the new addresses")

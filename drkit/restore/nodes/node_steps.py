@@ -16,7 +16,7 @@ from drkit.points.archive_reader import TOPOLOGY, open_checked, read_topology
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_recreate
 from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_details import NodeDetails, PendingDataDetails
+from drkit.restore.engine.step_graph import NodeDetails, PendingDataDetails
 from drkit.restore.extract_files import output_name
 from drkit.restore.nodes import cluster_api, install_k3s, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
@@ -37,9 +37,9 @@ from drkit.restore.nodes.restore_datastore import (
     start_api_only,
 )
 from drkit.restore.nodes.rewrite_config import rewrite_node_config
+from drkit.restore.nodes.server_access import planned_nodes
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
-from drkit.restore.servers.server_access import planned_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from drkit.restore.nodes.cluster_api import AdminApi
     from drkit.restore.nodes.node_replacement import NewNode
     from drkit.restore.nodes.rewrite_config import NodeSetup
-    from drkit.restore.servers.server_access import TargetMachines
+    from drkit.restore.nodes.server_access import TargetMachines
     from drkit.vault.vault import Vault
 
 
@@ -125,7 +125,7 @@ class NodeSetups:
         for name, old in self.old_nodes().items():
             unit = install_k3s.UNITS[self._planned[name].role]
             missing = referenced_files.find_referenced_files(old.contents, unit).missing
-            warnings += [referenced_files.missing_message(old.name, reference.path) for reference in missing]
+            warnings += [referenced_files.missing_file_warning(old.name, reference.path) for reference in missing]
         return warnings
 
     def for_node(self, name: str, call: StepCall) -> NodeSetup:

@@ -206,10 +206,10 @@ def _map_address(value: str, old: OldNode, machine: NewNode) -> str:
     return next((address for address in candidates if ip_family(address) == ip_family(value)), "")
 
 
-def _replace_addresses(moved: Mapping[str, str], changes: _ChangeLog) -> None:
+def _replace_addresses(new_addresses: Mapping[str, str], changes: _ChangeLog) -> None:
     """Replace old addresses in all other settings, such as component arguments."""
     changed: dict[str, set[str]] = {}
-    replace = address_replacer(moved)
+    replace = address_replacer(new_addresses)
 
     def change(key: str, value: str) -> str:
         updated = value if key in _NO_SUBSTITUTION_KEYS else replace(value)
@@ -247,20 +247,20 @@ def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLo
         changes.set("token", rebuild.token)
 
 
-def _join_address(before: str, machine: NewNode, rebuild: RebuildSettings) -> str:
+def _join_address(old_host: str, machine: NewNode, rebuild: RebuildSettings) -> str:
     """Return the first server's address. A node that joined through a public one may have no private route."""
-    was_public = any(before in old.external and before not in old.internal for old, _ in rebuild.pairs)
+    was_public = any(old_host in old.external and old_host not in old.internal for old, _ in rebuild.pairs)
     first = next((node for _, node in rebuild.pairs if machine.join in node.internal), None)
     public = first.external if first is not None and was_public else ()
-    return next((address for address in public if ip_family(address) == ip_family(before)), machine.join)
+    return next((address for address in public if ip_family(address) == ip_family(old_host)), machine.join)
 
 
-def _join_port(before: str, machine: NewNode, rebuild: RebuildSettings) -> int:
+def _join_port(old_url: str, machine: NewNode, rebuild: RebuildSettings) -> int:
     """Return the first server's own port: the old URL may have been a load balancer's."""
     for old, new in rebuild.pairs:
         if machine.join in new.internal:
             return k3s.parse_settings(old.contents).supervisor_port
-    return _port(before)
+    return _port(old_url)
 
 
 def _host(server: str) -> str:

@@ -12,21 +12,18 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Resource
-from drkit.cluster.kube.operations import Operation
+from drkit.cluster.kube.api import Operation, Resource
 from drkit.cluster.manifests.restorable import RESTORE_RECORD, strip_generated_fields, unbind_claim
 from drkit.cluster.volume_claims import Claim, UncoveredVolume, find_uncovered_volumes
 from drkit.restore.objects.suspend_workloads import (
     controller_identity,
+    find_database_clients,
+    find_database_references,
+    find_volume_users,
     pod_spec,
     scale_to_zero_patch,
     select_workloads,
     suspend_patch,
-)
-from drkit.restore.objects.workload_dependencies import (
-    find_database_clients,
-    find_database_references,
-    find_volume_users,
 )
 
 if TYPE_CHECKING:
@@ -147,12 +144,12 @@ def _describe(kind: Resource, obj: Object) -> str:
     return f"{kind.kind} {fields.qualified_name(obj)}"
 
 
-def _name(obj: Object) -> tuple[str, str]:
+def _namespaced_name(obj: Object) -> tuple[str, str]:
     return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
 
 
 def _path(kind: Resource, obj: Object) -> str:
-    return kind.object_path(*_name(obj))
+    return kind.object_path(*_namespaced_name(obj))
 
 
 def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operation]:
@@ -191,9 +188,9 @@ def build_restore_record(restore_id: str, **data: str) -> Object:
 def _claims_to_recreate(objects: ObjectsByKind, lost: Iterable[UncoveredVolume]) -> dict[str, Object]:
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
     return {
-        "/".join(_name(claim)): strip_generated_fields(claim)
+        "/".join(_namespaced_name(claim)): strip_generated_fields(claim)
         for claim in objects[CLAIMS]
-        if _name(claim) in lost_claims
+        if _namespaced_name(claim) in lost_claims
     }
 
 
@@ -201,7 +198,7 @@ def _recorded_claims(objects: ObjectsByKind, request: CleanupRequest) -> dict[st
     """Return the claims that this restore has recorded, or None if it has no record yet."""
     for config_map in objects[CONFIG_MAPS]:
         data = config_map.get("data") or {}
-        if _name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD) and data.get("restore") == request.restore:
+        if _namespaced_name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD) and data.get("restore") == request.restore:
             claims: dict[str, Object] = json.loads(data.get("claims", "{}"))
             return claims
     return None
@@ -285,30 +282,34 @@ def _recreate_claims(
 ) -> Iterator[Operation]:
     """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    deleted = {_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)}
+    deleted = {_namespaced_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)}
     deleted -= request.ignored_claims
     for claim in objects[CLAIMS]:
         has_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
-        if _name(claim) in lost_claims | deleted:
+        if _namespaced_name(claim) in lost_claims | deleted:
             yield from _delete(CLAIMS, claim)
-        elif has_node and _name(claim) not in request.ignored_claims and not fields.text(claim, "spec", "volumeName"):
+        elif (
+            has_node
+            and _namespaced_name(claim) not in request.ignored_claims
+            and not fields.text(claim, "spec", "volumeName")
+        ):
             yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
     for volume in objects[VOLUMES]:
         reference = fields.mapping(volume, "spec", "claimRef")
         ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
         if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
-    existing = {_name(claim) for claim in objects[CLAIMS]} - lost_claims
+    existing = {_namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
     to_recreate = {**_claims_to_recreate(objects, lost), **(_recorded_claims(objects, request) or {})}
     for claim in to_recreate.values():
-        if _name(claim) not in existing:
+        if _namespaced_name(claim) not in existing:
             yield Operation("apply", _path(CLAIMS, claim), _describe(CLAIMS, claim), claim)
 
 
 def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
     """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
     for secret in objects[SECRETS]:
-        namespace, name = _name(secret)
+        namespace, name = _namespaced_name(secret)
         if namespace == _KUBE_SYSTEM and name.endswith(_NODE_PASSWORD_SUFFIX) and _predates_backup(secret, request):
             yield from _delete(SECRETS, secret)
     for lease in objects[LEASES]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from drkit.cluster.manifests.apply_order import ApplyPhase, backend_namespaces, can_be_operator
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.restore.nodes.stale_objects import CLUSTERS
-from drkit.restore.objects import owners, readiness, workarounds
+from drkit.restore.objects import apply_object, owners, readiness
 from drkit.restore.objects.apply_object import ApplyAction, ApplyRejected, LiveObjectIndex, ObjectApplier
 from drkit.restore.objects.readiness import PollBackoff
 
@@ -123,8 +123,8 @@ class _ApplyRun:
     def apply(self, phase: ApplyPhase) -> list[ObjectEntry]:
         """Apply the objects of a phase, and return those that were refused."""
         entries = self._in_phase(phase)
-        self._apply_batch([entry for entry in entries if _goes_first(entry)])
-        self._apply_batch([entry for entry in entries if not _goes_first(entry)])
+        self._apply_batch([entry for entry in entries if _has_priority(entry)])
+        self._apply_batch([entry for entry in entries if not _has_priority(entry)])
         return [entry for entry in entries if entry in self._failed]
 
     def apply_with_exemptions(self, refused: Sequence[ObjectEntry]) -> None:
@@ -136,11 +136,11 @@ class _ApplyRun:
         }
         groups: dict[ObjectEntry, list[ObjectEntry]] = {}
         for entry in refused:
-            key = workarounds.find_restriction(self._api, entry, self._failed[entry])
+            key = apply_object.find_restriction(self._api, entry, self._failed[entry])
             if key is not None and key in restored:
                 groups.setdefault(restored[key], []).append(entry)
         for restriction, entries in groups.items():
-            lift, reinstate = workarounds.exemption_patches(self._objects.load(restriction))
+            lift, reinstate = apply_object.exemption_patches(self._objects.load(restriction))
             try:
                 with suppress(KubeRefused):  # the objects keep their first reason
                     self._api.patch(restriction.path, lift)
@@ -162,7 +162,7 @@ class _ApplyRun:
         for entry in self._in_phase(ApplyPhase.LIMITS):
             if entry.kind.kind == "LimitRange" and (desired := self._transform(self._objects.load(entry))):
                 with suppress(KubeRefused, ValueError):  # it exists, or its own phase reports the error
-                    self._api.create(entry.path.rpartition("/")[0], workarounds.only_defaults(desired))
+                    self._api.create(entry.path.rpartition("/")[0], apply_object.only_defaults(desired))
 
     def await_controllers(self) -> None:
         namespaces = {entry.namespace for entry in self._in_phase(ApplyPhase.LIMITS)}
@@ -254,7 +254,7 @@ def summarize_results(results: Mapping[ObjectEntry, ApplyResult | None]) -> Appl
     )
 
 
-def _goes_first(entry: ObjectEntry) -> bool:
+def _has_priority(entry: ObjectEntry) -> bool:
     # A claim that is created before its volume is bound only at the controller's next resync.
     return entry.has_chosen_address or entry.kind.kind == "PersistentVolume"
 

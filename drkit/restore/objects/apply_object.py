@@ -6,8 +6,10 @@ too.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
+import re
 import time
 from dataclasses import dataclass
 from enum import Enum
@@ -16,17 +18,17 @@ from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists, list_if_served
+from drkit.cluster.manifests import restorable
 from drkit.cluster.manifests.restorable import desired_state, strip_generated_fields
 from drkit.common import process
 from drkit.common.errors import KubeRefused
-from drkit.restore.objects import cluster_managed, workarounds
+from drkit.restore.objects.object_selection import managed_reason
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.restore.objects.cluster_managed import K3sComponents
-    from drkit.restore.objects.object_selection import ObjectEntry
+    from drkit.restore.objects.object_selection import K3sComponents, ObjectEntry
 
 
 _DELETE_SECONDS: Final = 30.0
@@ -36,6 +38,15 @@ _MAX_SINGLE_GETS: Final = 8
 """Up to this many objects of a kind are fetched individually instead of listed."""
 
 Digest = bytes
+
+
+_NODE_PORT: Final = re.compile(r"spec\.ports\[(\d+)\]\.nodePort")
+_POD_CONTROLLERS: Final = {
+    "/api/v1": ("replicationcontrollers",),
+    "/apis/apps/v1": ("replicasets", "statefulsets", "daemonsets"),
+    "/apis/batch/v1": ("jobs", "cronjobs"),
+}
+_PERMISSIVE_SCHEMA: Final = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
 
 
 class ApplyAction(Enum):
@@ -142,13 +153,13 @@ class ObjectApplier:
             raise ApplyRejected("nested too deeply", transient=False) from None
 
     def _apply_or_replace(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
-        reason = cluster_managed.managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited)
+        reason = managed_reason(entry.kind, desired, live, self.k3s_components, edited=entry.edited)
         if reason:
             return ApplyResult(ApplyAction.SKIPPED, reason)
         if live is not None and live["metadata"].get("deletionTimestamp"):
             raise ApplyRejected("the existing object is being deleted", transient=True)
         if live is not None:
-            desired = workarounds.keep_live_fields(self.api, entry, desired, live)
+            desired = keep_live_fields(self.api, entry, desired, live)
             if "status" in desired and "status" in live and has_controller_status(live):
                 # Without a status subresource, applying the object would overwrite the controller's newer status.
                 desired = {**desired, "status": live["status"]}
@@ -157,7 +168,7 @@ class ObjectApplier:
         try:
             return self._apply(entry, path, desired, live)
         except KubeRefused as error:
-            if (reduced := workarounds.without_refused_fields(desired, error)) != desired:
+            if (reduced := without_refused_fields(desired, error)) != desired:
                 result = self._apply_or_replace(entry, path, reduced, live)
                 if entry.kind.kind == "Ingress":  # only a new Ingress has to agree with its class annotation
                     self._write(path, desired)
@@ -174,7 +185,7 @@ class ObjectApplier:
             if not api_errors.is_conflict(error):
                 raise
             # The cluster may have created the object since the last check, and then manages it.
-            reason = cluster_managed.managed_reason(
+            reason = managed_reason(
                 entry.kind, desired, get_if_exists(self.api, path), self.k3s_components, edited=entry.edited
             )
             if reason:
@@ -245,3 +256,83 @@ def object_digest(obj: Object) -> Digest:
 def with_type_meta(obj: Object, kind: Resource) -> Object:
     """Add ``apiVersion`` and ``kind``, which list items of built-in kinds omit."""
     return {**obj, "apiVersion": kind.api_version, "kind": kind.kind}
+
+
+def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
+    """Return a copy without those refused fields that the object can work without. The comparison reports them."""
+    result = copy.deepcopy(desired)
+    spec, refused = fields.mapping(result, "spec"), " ".join(cause.field for cause in error.causes)
+    match desired.get("apiVersion"), desired.get("kind"):
+        case "v1", "Service":
+            for index in _NODE_PORT.findall(refused):
+                spec["ports"][int(index)].pop("nodePort", None)
+            if "healthCheckNodePort" in refused or "HealthCheck NodePort" in error.server_message:
+                spec.pop("healthCheckNodePort", None)
+            if "spec.ipFamil" in refused:
+                spec.pop("ipFamilies", None)
+                spec.pop("ipFamilyPolicy", None)
+            if "spec.clusterIP" in refused:
+                return restorable.without_cluster_ip(result)
+        case "v1", "Pod" if "no PriorityClass with name" in error.server_message:
+            spec.pop("priorityClassName", None)
+        case "networking.k8s.io/v1", "Ingress" if "kubernetes.io/ingress.class" in refused:
+            spec.pop("ingressClassName", None)
+    return result
+
+
+def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """Return ``desired`` with the fields of the existing object that must not change, above all volume bindings.
+
+    Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
+    since the backup is reserved for that claim again.
+    """
+    spec = fields.mapping(live, "spec")
+    if entry.kind.kind == "Pod" and not spec.get("priorityClassName"):  # an earlier attempt may have dropped it
+        return {**desired, "spec": {key: value for key, value in desired["spec"].items() if key != "priorityClassName"}}
+    if restorable.is_claim(desired) and spec.get("volumeName"):
+        binding = {key: spec.get(key) for key in ("volumeName", "storageClassName", "dataSource", "dataSourceRef")}
+        merged = fields.mapping(desired, "spec") | binding
+        return {**desired, "spec": {key: value for key, value in merged.items() if value is not None}}
+    claim = fields.mapping(spec, "claimRef")
+    if (entry.kind.group, entry.kind.kind) != ("", "PersistentVolume") or not claim:
+        return desired
+    backed_up = fields.mapping(desired, "spec", "claimRef")
+    same_claim = "uid" not in backed_up and all(claim.get(key) == backed_up.get(key) for key in ("namespace", "name"))
+    retained = spec.get("persistentVolumeReclaimPolicy") == "Retain"
+    if same_claim and retained and fields.text(live, "status", "phase") == "Released":
+        api.patch(entry.path, {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}})
+        return desired
+    return {**desired, "spec": {**desired["spec"], "claimRef": claim}}
+
+
+def find_restriction(api: KubeApi, refused: ObjectEntry, reason: str) -> tuple[str, str] | None:
+    """Return the kind and name of the Namespace or CRD whose rules may have become stricter than an object."""
+    if "violates PodSecurity" not in reason:
+        return "CustomResourceDefinition", f"{refused.kind.plural}.{refused.kind.group}"
+    # A controller would use the exemption to start pods that the old cluster never admitted.
+    for root, plurals in _POD_CONTROLLERS.items():
+        if any(any(list_if_served(api, f"{root}/namespaces/{refused.namespace}/{plural}")) for plural in plurals):
+            return None
+    return "Namespace", refused.namespace
+
+
+def exemption_patches(restriction: Object) -> tuple[Object, Object]:
+    """Return the patches that lift and reinstate a Namespace's Pod Security level or a CRD's schema."""
+    if restriction["kind"] == "Namespace":
+        label = "pod-security.kubernetes.io/enforce"
+        level = fields.labels(restriction).get(label)
+        # Removed rather than overwritten: after a crash, applying the Namespace again reinstates it.
+        return {"metadata": {"labels": {label: None}}}, {"metadata": {"labels": {label: level}}}
+    versions = fields.items(restriction, "spec", "versions")
+    relaxed = [{**version, "schema": _PERMISSIVE_SCHEMA, "selectableFields": []} for version in versions]
+    return {"spec": {"versions": relaxed}}, {"spec": {"versions": versions}}
+
+
+def only_defaults(limit_range: Object) -> Object:
+    """Return a LimitRange that gives containers their default resources, but has no minimum or maximum."""
+    limits = [
+        {key: value for key, value in limit.items() if key in {"type", "default", "defaultRequest"}}
+        for limit in fields.items(limit_range, "spec", "limits")
+        if fields.text(limit, "type") == "Container"
+    ]
+    return {**limit_range, "spec": {"limits": limits}}

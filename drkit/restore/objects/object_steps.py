@@ -7,10 +7,10 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests import read_export, restorable
 from drkit.cluster.manifests.apply_order import ApplyPhase
-from drkit.cluster.patches.apply import apply_declared_patches, select_drifted
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
@@ -24,26 +24,36 @@ from drkit.restore.databases.cnpg_clone import create_or_clone
 from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
-from drkit.restore.engine.step_details import PendingDataDetails, PostgresDetails
+from drkit.restore.engine.step_graph import PendingDataDetails, PostgresDetails
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
-from drkit.restore.objects import object_report, owners, readiness
+from drkit.restore.objects import owners, readiness
 from drkit.restore.objects.apply import ObjectsRefused, apply
-from drkit.restore.objects.object_selection import SOURCE, gather, parse_selector, select_objects
-from drkit.restore.objects.object_verification import verify_objects
-from drkit.restore.objects.rehearsal_isolation import (
+from drkit.restore.objects.isolation import (
     RehearsalFilter,
     create_namespaces,
     find_backup_secrets,
+    find_mentions,
     namespace_labels,
+    rename_in_objects,
 )
-from drkit.restore.objects.rename_namespace import find_mentions, rename_in_objects
-from drkit.restore.objects.suspend_workloads import ObjectIdentity, object_identity, select_workloads, suspend
-from drkit.restore.objects.workload_dependencies import (
+from drkit.restore.objects.object_selection import MANIFESTS_SOURCE, parse_selector, select_objects, spool_objects
+from drkit.restore.objects.object_verification import (
+    find_missing,
+    report_applied,
+    report_comparison,
+    report_unreadable,
+    verify_objects,
+)
+from drkit.restore.objects.suspend_workloads import (
+    ObjectIdentity,
     find_database_clients,
     find_database_references,
     find_volume_users,
+    object_identity,
+    select_workloads,
+    suspend,
 )
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
@@ -61,11 +71,11 @@ if TYPE_CHECKING:
     from drkit.restore.context import RestoreContext
     from drkit.restore.engine.executor import StepCall
     from drkit.restore.nodes.cluster_api import AdminApi
+    from drkit.restore.nodes.server_access import TargetMachines
     from drkit.restore.objects.apply import ApplySummary, Transform
     from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
     from drkit.restore.objects.object_verification import ObjectVerification
     from drkit.restore.request import RestoreRequest
-    from drkit.restore.servers.server_access import TargetMachines
     from drkit.vault.vault import Vault
 
 
@@ -77,7 +87,7 @@ _OWNERS_SECONDS = 20.0
 """How long a running operator may take to generate an object that owns a restored one."""
 _POLL_SECONDS = 2.0
 _MAX_LISTED = 20
-_REFUSED = "refused_objects"
+_REFUSED_KEY = "refused_objects"
 
 _CNPG_GROUP = "postgresql.cnpg.io"
 _BLOCK_BYTES = 256 * 1024
@@ -99,7 +109,7 @@ class BackedUpObjects:
         stack: ExitStack,
     ) -> None:
         self._vaults, self._sources, self._stack = vaults, sources, stack
-        self._selectors = tuple(parse_selector(f"{SOURCE}/{selector}") for selector in request.objects)
+        self._selectors = tuple(parse_selector(f"{MANIFESTS_SOURCE}/{selector}") for selector in request.objects)
         self.namespaces: Mapping[str, str] = dict(request.namespaces)
         """A map from old to new namespace names."""
         self._lock = threading.Lock()
@@ -110,7 +120,7 @@ class BackedUpObjects:
 
     @property
     def source(self) -> SourceEntry:
-        return self._sources[SOURCE]
+        return self._sources[MANIFESTS_SOURCE]
 
     def load(self) -> SpooledObjects:
         """Return the selected objects, with namespaces renamed.
@@ -123,7 +133,7 @@ class BackedUpObjects:
         with self._lock:
             if self._loaded is None:
                 self._loaded = self._stack.enter_context(
-                    gather(self._read_selected(), renamed=self.namespaces.values())
+                    spool_objects(self._read_selected(), renamed=self.namespaces.values())
                 )
             return self._loaded
 
@@ -243,21 +253,21 @@ class ObjectSteps:
         result, refused = _try_apply(api, objects, transform, in_use=not self._fresh, defer_limits=self._fresh)
         for message in self._backup.warnings:
             call.warn(message)
-        object_report.report_applied(call, objects, result)
+        report_applied(call, objects, result)
         counts = {"applied": result.applied, "equal": result.equal, "excluded": result.excluded}
         if self._fresh:
-            object_report.report_unreadable(call, self._backup.source)
+            report_unreadable(call, self._backup.source)
         else:  # a partial restore has no verification step
             # Owners have had no time to generate their objects.
             comparison = verify_objects(api, replace(objects, skipped=()), None, transform)
-            object_report.report_comparison(call, self._context, objects, comparison, refused)
+            report_comparison(call, self._context, objects, comparison, refused)
             counts[DIFFERING_OBJECTS] = comparison.differing
-        return {**counts, "cluster_managed": len(result.skipped), _REFUSED: [entry.selector for entry in refused]}
+        return {**counts, "cluster_managed": len(result.skipped), _REFUSED_KEY: [entry.selector for entry in refused]}
 
     def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Apply the limits, and retry refused objects now that operators and aggregated APIs run."""
         objects = self._backup.load()
-        refused = {selector for result in call.results.values() for selector in result.get(_REFUSED, ())}
+        refused = {selector for result in call.results.values() for selector in result.get(_REFUSED_KEY, ())}
         entries = [
             entry
             for entry in objects.entries
@@ -290,7 +300,7 @@ class ObjectSteps:
         for warning in replacement.warnings:
             call.warn(f"{postgres}: {warning}")
         created = create_or_clone(api, self._context, call, postgres, replacement)
-        return {**created, _REFUSED: [entry.selector for entry in self._create_poolers(api, postgres)]}
+        return {**created, _REFUSED_KEY: [entry.selector for entry in self._create_poolers(api, postgres)]}
 
     def _create_poolers(self, api: KubeApi, postgres: PostgresCluster) -> Collection[ObjectEntry]:
         """Create a Cluster's Poolers, suspended, and return those that were refused."""
@@ -345,7 +355,7 @@ class ObjectSteps:
             kinds = set(read_export.exported_kinds(self._backup.source.details).values())
             objects = replace(objects, entries=[entry for entry in objects.entries if entry.kind in kinds])
         comparison = self._compare(api, objects, lambda obj: self._comparable(obj, admit), refused)
-        object_report.report_comparison(call, self._context, objects, comparison, refused)
+        report_comparison(call, self._context, objects, comparison, refused)
         counts = {result.kind: result.found for result in comparison.kinds if result.expected}
         return {
             "equal": comparison.equal,
@@ -373,7 +383,7 @@ class ObjectSteps:
         deadline = time.monotonic() + _COMPLETE_SECONDS
         while True:
             comparison = verify_objects(api, objects, None, transform)
-            missing = object_report.find_missing(objects, comparison)
+            missing = find_missing(objects, comparison)
             if time.monotonic() > deadline or all(entry in refused for entry in missing):
                 return comparison
             process.pause(_POLL_SECONDS)

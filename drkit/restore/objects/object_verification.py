@@ -7,27 +7,43 @@ Extra objects are not errors, since a new cluster creates objects of its own.
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests import list_objects, object_diff, read_export
-from drkit.cluster.manifests.restorable import SKIPPED_KINDS, SkipRule, skip_reason
+from drkit.cluster.manifests import export, object_diff, read_export
+from drkit.cluster.manifests.export import kind_directory
+from drkit.cluster.manifests.restorable import (
+    SKIPPED_KINDS,
+    SkipRule,
+    is_account_token,
+    is_status_rebuilt,
+    skip_reason,
+    stores_on_nodes,
+    was_set_by_client,
+)
 from drkit.common.errors import KubeRefused
-from drkit.restore.objects import cluster_managed, readiness
-from drkit.restore.objects.apply_object import with_type_meta
-from drkit.restore.objects.difference_rules import CLUSTER_MANAGED, REQUESTED, ObjectPair, explain_difference
+from drkit.common.text_format import join_truncated
+from drkit.points.partial_manifests import unreadable_kinds
+from drkit.restore.objects import readiness
+from drkit.restore.objects.apply_object import has_controller_status, with_type_meta
+from drkit.restore.objects.object_selection import MANIFESTS_SOURCE, managed_reason
+from drkit.restore.plan.rebuild_spec import MANIFESTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
     from drkit.cluster.manifests.object_diff import FieldChange, ObjectChange
-    from drkit.restore.objects.apply import Transform
-    from drkit.restore.objects.cluster_managed import K3sComponents
-    from drkit.restore.objects.object_selection import ObjectEntry, SpooledObjects
+    from drkit.points.descriptor import SourceEntry
+    from drkit.restore.context import RestoreContext
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.objects.apply import ApplySummary, Transform
+    from drkit.restore.objects.object_selection import K3sComponents, ObjectEntry, SpooledObjects
 
 
 _SHORT_LIVED_KINDS: Final = frozenset(
@@ -35,6 +51,15 @@ _SHORT_LIVED_KINDS: Final = frozenset(
     | {"CertificateRequest", "Order", "Challenge"}
 )
 """Owners create these on demand and under new names. Any other generated object must come back under its name."""
+
+
+REQUESTED: Final = "requested"
+CLUSTER_MANAGED: Final = "cluster-managed"
+
+
+_MAX_LISTED_FIELDS: Final = 10
+_ESSENTIAL_FIELD: Final = re.compile(r"spec\.(clusterIP|volumeName|ports\[.*\]\.nodePort)")
+"""Other fields may differ because a running controller has changed them. These mean a lost address or volume."""
 
 
 @dataclass(frozen=True)
@@ -155,7 +180,7 @@ class ObjectComparison:
         for entry in remaining.values():
             self._check(entry, None, findings)
         return KindVerification(
-            kind=list_objects.kind_directory(kind),
+            kind=export.kind_directory(kind),
             expected=sum(not entry.skipped_by for entry in entries),
             excluded=findings.excluded,
             found=findings.found,
@@ -188,7 +213,7 @@ class ObjectComparison:
                 return
         # The user's changes to an object that k3s manages are not restored, so they are reported.
         has_lost_edits = change is not None and entry.edited
-        if not has_lost_edits and cluster_managed.managed_reason(entry.kind, requested, live, self._components):
+        if not has_lost_edits and managed_reason(entry.kind, requested, live, self._components):
             findings.managed.append(name)
             findings.explained[CLUSTER_MANAGED] += 1
         elif change is None:
@@ -228,7 +253,7 @@ class ObjectComparison:
         if not unexplained:
             return None
         return object_diff.ObjectChange(
-            list_objects.kind_directory(kind), entry.namespace, entry.name, object_diff.CHANGED, unexplained
+            export.kind_directory(kind), entry.namespace, entry.name, object_diff.CHANGED, unexplained
         )
 
 
@@ -244,3 +269,177 @@ def _changed_fields(kind: Resource, old: Object, new: Object) -> tuple[FieldChan
 def qualified_name(namespace: str, name: str) -> str:
     """Return ``NAMESPACE/NAME``, or ``NAME`` for a cluster-scoped object."""
     return f"{namespace}/{name}" if namespace else name
+
+
+@dataclass(frozen=True)
+class ObjectPair:
+    """One object as exported and as restored. ``lost_volumes`` names the volumes that were on the old nodes."""
+
+    kind: Resource
+    old: Object
+    new: Object
+    lost_volumes: Collection[str] = ()
+
+
+@dataclass(frozen=True)
+class DifferenceRule:
+    """Explains the fields at or below ``paths`` in objects of ``kinds``. Both are regular expressions."""
+
+    name: str
+    kinds: str
+    paths: str
+    condition: Callable[[ObjectPair], object] = lambda _: True
+
+
+def _metadata_keys(pattern: str) -> str:
+    return rf'metadata\.(annotations|labels)\["({pattern})"\]'
+
+
+def _needs_new_volume(pair: ObjectPair) -> bool:
+    volume = fields.text(pair.old, "spec", "volumeName")
+    provisioner = fields.text(pair.old, "metadata", "annotations", "volume.kubernetes.io/storage-provisioner")
+    return not volume or volume in pair.lost_volumes or stores_on_nodes(provisioner)
+
+
+def _was_assigned(key: str) -> Callable[[ObjectPair], bool]:
+    return lambda pair: not was_set_by_client(pair.old, key) and fields.at(pair.old, "spec", key) != "None"
+
+
+FIELD_RULES: Final = (
+    DifferenceRule(
+        "object-identity",
+        ".*",
+        r"metadata\.(uid|resourceVersion|generation|creationTimestamp|selfLink|ownerReferences\[.*\]\.uid)",
+    ),
+    DifferenceRule(
+        "observed-status", ".*", "status", lambda pair: is_status_rebuilt(pair.kind) or has_controller_status(pair.new)
+    ),
+    DifferenceRule(
+        "rollout-revision",
+        "Deployment|ReplicaSet|DaemonSet",
+        _metadata_keys("deployment.kubernetes.io/revision|deprecated.daemonset.template.generation"),
+    ),
+    DifferenceRule("job-selector", "Job", r'.*[lL]abels(\.controller-uid|\["batch.kubernetes.io/controller-uid"\])'),
+    DifferenceRule("assigned-address", "Service", r"spec\.clusterIPs?", _was_assigned("clusterIP")),
+    DifferenceRule(
+        "assigned-address",
+        "Service",
+        r"spec\.ports\[.*\]\.nodePort",
+        lambda pair: (
+            fields.at(pair.old, "spec", "type") == "LoadBalancer" and not was_set_by_client(pair.old, "nodePort")
+        ),
+    ),
+    DifferenceRule("assigned-address", "Service", r"spec\.healthCheckNodePort", _was_assigned("healthCheckNodePort")),
+    DifferenceRule("pod-placement", "Pod", r"spec\.nodeName", _was_assigned("nodeName")),
+    DifferenceRule(
+        "reissued-token",
+        "Secret",
+        r'data(\.token|\.namespace|\["ca.crt"\])|'
+        + _metadata_keys("kubernetes.io/(service-account.uid|legacy-token-.*)"),
+        lambda pair: is_account_token(pair.old) and fields.text(pair.new, "data", "token"),
+    ),
+    DifferenceRule(
+        "binding-record",
+        "PersistentVolume(Claim)?",
+        _metadata_keys(
+            r"(pv|volume|volume.beta).kubernetes.io/(bind-completed|bound-by-controller|selected-node|storage-provisioner)"
+        ),
+    ),
+    DifferenceRule(
+        "binding-record",
+        "PersistentVolume",
+        r"spec\.claimRef\.(uid|resourceVersion|kind|apiVersion)",
+        lambda pair: fields.text(pair.old, "status", "phase") not in {"Released", "Failed"},
+    ),
+    DifferenceRule(
+        "binding-record",
+        "PersistentVolumeClaim",
+        r"spec\.storageClassName",
+        lambda pair: not any(fields.text(obj, "spec", "storageClassName") for obj in (pair.old, pair.new)),
+    ),
+    DifferenceRule(
+        "new-volume", "PersistentVolumeClaim", r"spec\.(volumeName|dataSource|dataSourceRef)", _needs_new_volume
+    ),
+    DifferenceRule("aggregated-role", "ClusterRole", "rules", lambda pair: pair.old.get("aggregationRule")),
+)
+
+
+def explain_difference(pair: ObjectPair, path: str) -> str:
+    """Return the name of the rule that explains a differing field, or an empty string."""
+    for rule in FIELD_RULES:
+        if (
+            re.fullmatch(rule.kinds, pair.kind.kind)
+            and re.match(rf"({rule.paths})($|[.\[])", path)
+            and rule.condition(pair)
+        ):
+            return rule.name
+    return ""
+
+
+def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummary) -> None:
+    """Report the objects that were overwritten, and the tokens that clients outside the cluster have to fetch again."""
+    for note in summary.taken_over:
+        call.note(f"{note.name}: took over field ownership: {note.reason}")
+    for note in summary.replaced:
+        call.note(f"{note.name}: recreated: {note.reason}")
+    for entry in objects.entries:
+        if entry.kind.kind == "Secret" and is_account_token(objects.load(entry)):
+            call.reissue(f"copies of the token in {entry}: a recreated Secret has a new one")
+
+
+def report_unreadable(call: StepCall, source: SourceEntry) -> None:
+    """Report the kinds whose current objects are in no backup."""
+    for kind, error in unreadable_kinds(source).items():
+        reason = f"the backup could not read them: {error}"
+        call.partial(f"the newest state of {kind}", reason=reason, retry="apply these objects from your own manifests")
+
+
+def find_missing(objects: SpooledObjects, comparison: ObjectVerification) -> list[ObjectEntry]:
+    """Return the entries of the objects that the comparison did not find."""
+    missing = {(result.kind, name) for result in comparison.kinds for name in result.missing}
+    return [
+        entry
+        for entry in objects.entries
+        if missing and (kind_directory(entry.kind), qualified_name(entry.namespace, entry.name)) in missing
+    ]
+
+
+def report_comparison(
+    call: StepCall,
+    context: RestoreContext,
+    objects: SpooledObjects,
+    comparison: ObjectVerification,
+    refused: Mapping[ObjectEntry, str],
+) -> None:
+    """Make the step partial if objects are refused or missing, and warn about each unexplained difference."""
+    missing = dict.fromkeys(find_missing(objects, comparison), "not found in the restored cluster")
+    for entry, reason in {**missing, **refused}.items():
+        call.partial(str(entry), reason=reason, retry=_retry_command(context, entry))
+    rebuilt = context.plan.mode == MANIFESTS and not context.plan.request.namespaces
+    explained: Counter[str] = Counter()
+    for result in comparison.kinds:
+        explained.update(result.explained)
+        for change in result.different:
+            # Without the values, which may be secret in any kind of object.
+            paths = join_truncated([f"{item.path} {item.change}" for item in change.fields], _MAX_LISTED_FIELDS)
+            name = f"{result.kind} {qualified_name(change.namespace, change.name)}"
+            if rebuilt and any(_ESSENTIAL_FIELD.fullmatch(item.path) for item in change.fields):
+                call.partial(
+                    f"fields of {name}", reason=paths, retry="free the old address or volume, then recreate the object"
+                )
+            else:
+                call.warn(f"{name} differs from the backup: {paths}")
+        if result.omitted:
+            call.warn(f"{result.kind} left out: {', '.join(result.omitted)}")
+    if explained:
+        counts = ", ".join(f"{rule} {count}" for rule, count in sorted(explained.items()))
+        call.note(f"objects with expected differences, by rule: {counts}")
+
+
+def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
+    plan = context.plan
+    if plan.request.expires or plan.request.namespaces:
+        return "fix the cause and repeat the restore"
+    point = next((source.point for source in plan.sources if source.source == MANIFESTS_SOURCE), "latest")
+    accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--accept-incomplete"]
+    return shlex.join(["drkit", "restore", "--to", plan.target, "--point", point, "--only", entry.selector, *accept])

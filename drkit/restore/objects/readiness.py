@@ -8,27 +8,26 @@ from typing import TYPE_CHECKING, Any, Final
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.common import process
-from drkit.restore.objects import cluster_managed
+from drkit.restore.objects.object_selection import ADDONS, CHARTS, parse_k3s_components
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.cluster.kube.api import Discovery, KubeApi, Object
-    from drkit.restore.objects.cluster_managed import K3sComponents
-    from drkit.restore.objects.object_selection import ObjectEntry
+    from drkit.restore.objects.object_selection import K3sComponents, ObjectEntry
 
 
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"
-_FIRST_PAUSE: Final = 0.1
-_MAX_PAUSE: Final = 5.0
+_FIRST_PAUSE_SECONDS: Final = 0.1
+_MAX_PAUSE_SECONDS: Final = 5.0
 
 
 def read_k3s_components(api: KubeApi) -> K3sComponents:
     """Return the addons and packaged charts that k3s has deployed."""
-    paths = (f"/apis/{group}/v1/{plural}" for group, plural in (cluster_managed.ADDONS, cluster_managed.CHARTS))
+    paths = (f"/apis/{group}/v1/{plural}" for group, plural in (ADDONS, CHARTS))
     addons, charts = (list(list_if_served(api, path)) for path in paths)
-    return cluster_managed.parse_k3s_components(addons, charts)
+    return parse_k3s_components(addons, charts)
 
 
 def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_seconds: float) -> dict[ObjectEntry, str]:
@@ -87,7 +86,7 @@ def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: fl
     backoff = PollBackoff(seconds)
     waiting = list(entries)
     while waiting:
-        unready = {entry: reason for entry in waiting if (reason := _not_ready(get_if_exists(api, entry.path)))}
+        unready = {entry: reason for entry in waiting if (reason := _operator_problem(get_if_exists(api, entry.path)))}
         if not unready or backoff.has_expired():
             return unready
         waiting = list(unready)
@@ -115,7 +114,7 @@ def _has_pending_work(api: KubeApi, namespace: str) -> bool:
     )
 
 
-def _not_ready(obj: Object | None) -> str:
+def _operator_problem(obj: Object | None) -> str:
     reason = "it no longer exists" if obj is None else unready_reason(obj)
     return f"operator is not ready: {reason}" if reason else ""
 
@@ -170,11 +169,11 @@ class PollBackoff:
 
     def reset(self) -> None:
         self._deadline = time.monotonic() + self._timeout
-        self._pause = _FIRST_PAUSE
+        self._pause = _FIRST_PAUSE_SECONDS
 
     def has_expired(self) -> bool:
         return time.monotonic() >= self._deadline
 
     def wait(self) -> None:
-        process.pause(min(self._pause, max(self._deadline - time.monotonic(), _FIRST_PAUSE)))
-        self._pause = min(2 * self._pause, _MAX_PAUSE)
+        process.pause(min(self._pause, max(self._deadline - time.monotonic(), _FIRST_PAUSE_SECONDS)))
+        self._pause = min(2 * self._pause, _MAX_PAUSE_SECONDS)

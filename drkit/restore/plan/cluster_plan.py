@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.restore.engine.executor import ConcurrencyGroup
-from drkit.restore.engine.step_details import (
+from drkit.restore.engine.step_graph import (
     DatabaseDetails,
     DnsDetails,
     DumpDetails,
@@ -20,13 +20,12 @@ from drkit.restore.engine.step_details import (
     ReattachDetails,
     ResumeDetails,
     RolesDetails,
+    Step,
     StepDetails,
     VolumeDetails,
 )
-from drkit.restore.engine.step_graph import Step
 from drkit.restore.plan import database_plan
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, MANIFESTS, PARTIAL, SERVER, SSH
-from drkit.restore.plan.volume_plan import HETZNER_DRIVER
+from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, HETZNER_DRIVER, MANIFESTS, PARTIAL, SERVER, SSH
 from drkit.restore.request import FROM_BACKUP
 
 if TYPE_CHECKING:

@@ -6,8 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
-from drkit.restore.engine.step_details import DatabaseDetails, RolesDetails
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.engine.step_graph import DatabaseDetails, PlannedSource, RestorePlan, RolesDetails, Step
 from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:

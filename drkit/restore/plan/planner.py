@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
-from drkit.points import partial_manifests, removed_sources
+from drkit.points import partial_manifests, selection
 from drkit.points.archive_reader import TOPOLOGY, read_topology
 from drkit.points.catalog import open_descriptor
 from drkit.points.missing_archives import missing_point_warnings
 from drkit.points.point import SourceCopies
-from drkit.points.removed_sources import expected_sources_if_any
 from drkit.points.selection import (
     RecoverySet,
     SelectedSource,
     align_with_source,
     backup_group,
+    expected_sources_if_any,
     require_configured_vaults,
     select_newest,
     select_point,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.points.catalog import Catalog
     from drkit.points.descriptor import Descriptor, SourceEntry
-    from drkit.points.removed_sources import ExpectedSources
+    from drkit.points.selection import ExpectedSources
     from drkit.points.signing import Verifier
     from drkit.vault.vault import Vault
 
@@ -116,13 +116,13 @@ class RestorePlanner:
     def all_copies(self, chosen: Iterable[SelectedSource]) -> list[SourceEntry]:
         """Return all copies of these sources, available or not."""
         return [
-            self._completed(entry, choice)
+            self._with_earlier_manifests(entry, choice)
             for choice in chosen
             for entry in self._descriptor(choice).sources
             if entry.name == choice.source.name
         ]
 
-    def _completed(self, entry: SourceEntry, choice: SelectedSource) -> SourceEntry:
+    def _with_earlier_manifests(self, entry: SourceEntry, choice: SelectedSource) -> SourceEntry:
         if entry.kind != "manifests" or choice.source.ok or not entry.stored:
             return entry
         earlier = []
@@ -284,4 +284,4 @@ def _is_server_of(roles: SourceEntry, names: Collection[str]) -> bool:
     if hosted := roles.details.get("databases"):
         return any(name in hosted for name in names)
     is_cluster = roles.name.count("/") > 1
-    return not is_cluster or any(removed_sources.belongs_to(name, roles.name) for name in names)
+    return not is_cluster or any(selection.belongs_to(name, roles.name) for name in names)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster.kube import fields
-from drkit.cluster.referenced_files import missing_message
+from drkit.cluster.referenced_files import missing_file_warning
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.providers import naming
@@ -24,12 +24,13 @@ from drkit.restore.plan.rebuild_spec import (
     DatastoreRestoreSpec,
     MachineSpec,
     RebuildSpec,
+    VolumePlan,
+    VolumePlanner,
     assign_old_nodes,
     choose_mode,
     cnpg_cluster_name,
     old_node_names,
 )
-from drkit.restore.plan.volume_plan import VolumePlan, VolumePlanner
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -79,7 +80,7 @@ class _Resolver:
         self._target: Target = config.clusters[name]
         self._mode = choose_mode({backup.sources[source].kind for source in self._selected}, request)
         self._warnings: list[str] = []
-        self._used: list[str] = []
+        self._used_sources: list[str] = []
 
     def resolve(self) -> ResolvedRebuild:
         request, target, is_full = self._request, self._target, self._mode != PARTIAL
@@ -125,7 +126,7 @@ class _Resolver:
             health=takes_traffic and bool(self._config.health),
             patches=is_full and bool(self._config.patches),
         )
-        return ResolvedRebuild(spec, tuple(dict.fromkeys(self._used)), tuple(self._warnings))
+        return ResolvedRebuild(spec, tuple(dict.fromkeys(self._used_sources)), tuple(self._warnings))
 
     def _check_rehearsal(self) -> None:
         """Check that a rehearsal cannot interfere with the live cluster."""
@@ -170,7 +171,7 @@ class _Resolver:
         return bool(self._target.load_balancer) or inherited
 
     def _use_archive(self, source: str) -> ArchiveSpec:
-        self._used.append(source)
+        self._used_sources.append(source)
         return ArchiveSpec(source, self._backup.sources[source].size)
 
     def _datastore(self) -> DatastoreRestoreSpec:
@@ -217,7 +218,7 @@ class _Resolver:
         source = f"server-files/{node}"
         if source in self._backup.sources:
             not_archived = self._backup.sources[source].details.get("not_archived", ())
-            self._warnings += [missing_message(node, path) for path in not_archived]
+            self._warnings += [missing_file_warning(node, path) for path in not_archived]
             return MachineSpec(name, node, self._use_archive(source))
         template = next(
             (f"server-files/{other}" for other in templates if f"server-files/{other}" in self._backup.sources), ""
@@ -269,7 +270,9 @@ class _Resolver:
     def _plan_volumes(self, clusters: Iterable[CnpgClusterSpec]) -> VolumePlan:
         planner = VolumePlanner(self._backup, self._request, self._target, self._mode)
         plan = planner.plan(self._selected, {cluster.name for cluster in clusters})
-        self._used += [volume.archive.source for volume in plan.volumes] + [dump.archive.source for dump in plan.dumps]
+        self._used_sources += [volume.archive.source for volume in plan.volumes] + [
+            dump.archive.source for dump in plan.dumps
+        ]
         self._warnings += plan.warnings
         return plan
 

@@ -15,12 +15,11 @@ from drkit.audit import audit_report
 from drkit.audit.audit_report import render_sarif
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter

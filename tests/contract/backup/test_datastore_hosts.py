@@ -11,7 +11,7 @@ import pytest
 
 from drkit.backup.datastore.external_datastores import tunnel_to_postgresql
 from drkit.cluster.k3s import K3sSettings
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup import indexed_job
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup import merge_runs
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.merge_runs import seal_merged_point
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
@@ -240,9 +239,9 @@ def test_the_last_pod_waits_for_all_others() -> None:
     """Permanently failed pods count as finished; running and pending pods do not."""
     job_states = [job(), job("0"), job("0-1"), job("0-1", "2")]
     waited: list[float] = []
-    outcome = indexed_job.wait_for_others(lambda: job_states[len(waited)], waited.append)
+    outcome = merge_runs.wait_for_others(lambda: job_states[len(waited)], waited.append)
     assert len(waited) == 3
-    assert indexed_job.shared_point_id(outcome) == POINT
-    assert indexed_job.parse_indexes("0-2,5") == {0, 1, 2, 5}
+    assert merge_runs.job_point_id(outcome) == POINT
+    assert merge_runs.parse_indexes("0-2,5") == {0, 1, 2, 5}
     with pytest.raises(ConfigurationError, match="do not name a Job"):
-        indexed_job.get_job(None, {})  # type: ignore[arg-type]  # the API is not used
+        merge_runs.get_job(None, {})  # type: ignore[arg-type]  # the API is not used

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup import verify_results
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
-from drkit.backup.verify import results
-from drkit.backup.verify.verify_run import VerifyRun
+from drkit.backup.verify_run import VerifyRun
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
@@ -25,7 +24,7 @@ from drkit.common.errors import (
     NoRepository,
     NoSuchPoint,
     SourceFailed,
-    StartAgain,
+    SourceInterrupted,
     VaultUnreachable,
     VerificationFailed,
 )
@@ -213,7 +212,7 @@ def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
         @contextmanager
         def open(self) -> Iterator[MemoryStream]:
             if time.monotonic() < recovered_at:
-                raise StartAgain("the database system is starting up")
+                raise SourceInterrupted("the database system is starting up")
             with super().open() as stream:
                 yield stream
 
@@ -273,7 +272,7 @@ def test_missing_repository_stops_pruning_in_all_vaults(vaults: Vaults) -> None:
     vaults["cluster"] = MemoryVault("cluster")
     pruning = PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
     with pytest.raises(NoRepository):
-        pruning.execute(carry_out=True)
+        pruning.execute(apply=True)
     assert len(vaults.points().points) == 3
 
 
@@ -310,9 +309,7 @@ def test_verify_accepts_pruned_archives_but_reports_missing_ones(vaults: Vaults)
         .execute(BackupRequest(sources=sources[1:]))
         .descriptor
     )
-    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
-        carry_out=True
-    )
+    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
     [old] = [point for point in vaults.points().points if point.id == first.id]
     assert (set(old.vaults), old.missing_sources) == ({"cluster"}, ("topology/b",))
     assert _verify_problems(vaults) == []
@@ -332,9 +329,7 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
         .descriptor
     )
     BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources[1:]))
-    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(
-        carry_out=True
-    )
+    PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
     setup = CommandSetup(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
     monkeypatch.setattr("drkit.cli.verify.set_up", lambda _: setup)
 
@@ -346,7 +341,7 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
     assert (verified(), verified("--deep")) == (0, 0)
     vaults["cluster"].delete([entry.archive for entry in first.sources if entry.vault == "cluster"])
     assert (verified(), verified("--deep")) == (13, 15)
-    assert any(first.id in key for key in results.read_known_problems(vaults.config.cluster.name))
+    assert any(first.id in key for key in verify_results.read_known_problems(vaults.config.cluster.name))
 
 
 def test_verify_reads_the_descriptor_from_the_vault_not_the_cache(vaults: Vaults) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup.verify.verify_run import VerifyRun
+from drkit.backup.verify_run import VerifyRun
 from drkit.cluster.manifests import read_export
 from drkit.common.clock import SystemClock
 from drkit.common.errors import PreflightFailed

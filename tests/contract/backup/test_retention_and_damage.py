@@ -7,17 +7,16 @@ from typing import TYPE_CHECKING, NoReturn
 
 import pytest
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup import verify_results
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
-from drkit.backup.verify import results
-from drkit.backup.verify.results import VerifyResult
-from drkit.backup.verify.verify_run import VerifyRun
+from drkit.backup.verify_results import VerifyResult
+from drkit.backup.verify_run import VerifyRun
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.monitor.status.assess import AT_RISK, assess_status
-from drkit.monitor.status.status_facts import gather_facts
+from drkit.monitor.status_assessment import AT_RISK, assess_status
+from drkit.monitor.status_facts import gather_facts
 from drkit.points import catalog
 from drkit.points.missing_archives import read_all_recorded_archives
 from drkit.points.signing import load_verifier
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
-    from drkit.monitor.status.assess import StatusAssessment
+    from drkit.monitor.status_assessment import StatusAssessment
 
 
 DAY = timedelta(days=1)
@@ -75,7 +74,7 @@ class Site:
         config = self.vaults.config
         PruneRun(
             config, self.vaults, load_verifier(config), self.clock, PlainReporter(), points_in_use=points_in_use
-        ).execute(carry_out=True, accepted=accepted)
+        ).execute(apply=True, accepted=accepted)
 
     def verify(self, point: str = "") -> list[str]:
         """Return the problems that ``drkit verify [POINT]`` would report."""
@@ -214,10 +213,10 @@ def test_status_distinguishes_pruned_from_missing_archives(site: Site) -> None:
 def test_status_reports_a_verification_failure_until_it_is_fixed(site: Site) -> None:
     site.back_up(1, Source("topology"))
     cluster = site.vaults.config.cluster.name
-    results.update_known_problems(
+    verify_results.update_known_problems(
         cluster, [VerifyResult("topology", ("it ends early",))], "2026-03-01T03:00:00Z", deep=True
     )
     [reported] = [finding.text for finding in site.status().findings if "verification failed" in finding.text]
     assert reported == "verification failed: topology: it ends early (found 2026-03-01T03:00:00Z)"
-    results.update_known_problems(cluster, [VerifyResult("topology")], "2026-03-02T03:00:00Z", deep=True)
+    verify_results.update_known_problems(cluster, [VerifyResult("topology")], "2026-03-02T03:00:00Z", deep=True)
     assert not any("verification failed" in finding.text for finding in site.status().findings)

@@ -16,7 +16,7 @@ from drkit.backup.datastore import etcd_snapshot
 from drkit.backup.datastore.detect import ServerInspection
 from drkit.backup.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
 from drkit.cluster.k3s import K3sSettings
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 
 if TYPE_CHECKING:

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
-from drkit.backup.verify.verify_run import VerifyRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.verify_run import VerifyRun
 from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
-from drkit.monitor.status.assess import assess_status
-from drkit.monitor.status.status_facts import gather_facts
+from drkit.monitor.status_assessment import assess_status
+from drkit.monitor.status_facts import gather_facts
 from drkit.points import catalog, retention
 from drkit.points.missing_archives import read_all_recorded_archives
 from drkit.points.signing import load_verifier

@@ -5,8 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
@@ -47,7 +46,7 @@ def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
     warm, baseline = current_usage(), disk_usage(tmp_path)
     for night in range(NIGHTS):
         assert BackupRun(config, vaults, clock, reporter).execute(BackupRequest(sources=sources)).descriptor.complete
-        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(carry_out=True, accepted=())
+        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(apply=True, accepted=())
         clock.advance(days=1)
         if night == WARM_UP_NIGHTS:
             warm, baseline = current_usage(), disk_usage(tmp_path)

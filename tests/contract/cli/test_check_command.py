@@ -49,7 +49,7 @@ def host() -> Iterator[BorgServer]:
 @pytest.fixture
 def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
     """Serve a cluster whose only agent is this machine, reached over SSH."""
-    monkeypatch.setattr("drkit.cluster.nodes.connect.is_local_address", lambda _: False)
+    monkeypatch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: False)
     with memory_api() as running:
         running.resources += [NODES, SECRETS, CLUSTERS]
         running.add(NODES, node("k3s-w1", "127.0.0.1"))

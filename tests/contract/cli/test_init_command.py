@@ -49,7 +49,7 @@ def host() -> Iterator[BorgServer]:
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApi]:
     """Serve a remote cluster with a server, an agent, a PostgreSQL without primary and an Ingress."""
-    monkeypatch.setattr("drkit.cluster.nodes.connect.is_local_address", lambda _: False)
+    monkeypatch.setattr("drkit.cluster.nodes.inventory.is_local_address", lambda _: False)
     monkeypatch.delenv("HCLOUD_TOKEN", raising=False)
     monkeypatch.delenv("KUBECONFIG", raising=False)
     with memory_api() as api:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from tests.lab.site import Site
 
+
 ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.nodes.connect import LocalNode, connect_node, is_local_address
+from drkit.cluster.nodes.inventory import LocalNode, connect_node, is_local_address
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
@@ -71,7 +71,7 @@ class TestLocal(NodeSuite):
     @pytest.fixture
     def node_script(self) -> str:
         """Return Python source that creates the node in another process."""
-        return "import time; from drkit.cluster.nodes.connect import LocalNode; node = LocalNode('server-1')"
+        return "import time; from drkit.cluster.nodes.inventory import LocalNode; node = LocalNode('server-1')"
 
 
 class TestSsh(NodeSuite):

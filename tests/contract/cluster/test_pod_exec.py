@@ -20,10 +20,9 @@ from websockets.http11 import Request, Response
 from websockets.sync.server import Server, ServerConnection, serve
 
 from drkit.cluster.kube import client, kubeconfig
-from drkit.cluster.kube.pod_exec import execute, parse_exec_status
-from drkit.cluster.kube.streaming import PROTOCOLS, DeferredCloseSocket
+from drkit.cluster.kube.pod_exec import PROTOCOLS, DeferredCloseSocket, execute, parse_exec_status
 from drkit.cluster.kube.transport import ApiEndpoint
-from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, StartAgain
+from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from tests.lab.cluster_queries import get_object
 from tests.lab.waiting import until
 
@@ -134,7 +133,7 @@ def test_truncated_output_of_a_successful_program_is_retryable() -> None:
 
     with serving(respond) as endpoint, execute(endpoint, "space", "pod", "container", ["program"]) as running:
         read(running)
-        with pytest.raises(StartAgain, match="truncated"):
+        with pytest.raises(SourceInterrupted, match="truncated"):
             running.finish()
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.cluster.nodes import ssh_connection
-from drkit.cluster.nodes.connect import is_port_open
+from drkit.cluster.nodes.inventory import is_port_open
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
@@ -197,7 +197,7 @@ def test_command_after_an_unnoticed_reboot_reconnects(host: BorgServer, node: Ss
 def test_timed_out_command_does_not_start_later(
     host: BorgServer, node: SshNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.cluster.nodes.remote_process._TERMINATE_SECONDS", 0.1)
+    monkeypatch.setattr("drkit.cluster.nodes.node._TERMINATE_SECONDS", 0.1)
     configure(host, "LogLevel VERBOSE")
     shell(node, "true")
     with (

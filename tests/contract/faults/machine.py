@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
-from drkit.lab import container_files, containers, extra_nodes
+from drkit.lab import containers, generated_files, running_lab
 from tests.docker_containers import node_container
 from tests.lab.waiting import until
 
@@ -121,10 +121,10 @@ def _boot(image: str, directory: Path, subnet: IPv4Network) -> Machine:
         memswap_limit=MEMORY,
     )
     config = f'{{"cluster-init": true, "node-ip": "{address}"}}'
-    server.with_copy_into_container(directory / "key.pub", container_files.AUTHORIZED_KEYS, 0o600)
+    server.with_copy_into_container(directory / "key.pub", generated_files.AUTHORIZED_KEYS, 0o600)
     server.with_copy_into_container(config.encode(), "/etc/rancher/k3s/config.yaml")
     container = server.start().get_wrapped_container()
-    (directory / "known_hosts").write_text(f"{address} {extra_nodes.wait_for_ssh(container, address)}\n")
+    (directory / "known_hosts").write_text(f"{address} {running_lab.wait_for_ssh(container, address)}\n")
     ssh = SshConfig(user="root", key=directory / "key", known_hosts=directory / "known_hosts")
     booted = Machine(container, SshNode(NAME, address, ssh), address, ssh, str(subnet[1]))
     result = booted.sh(_SETUP + "systemctl enable --quiet k3s; systemctl start --no-block k3s")

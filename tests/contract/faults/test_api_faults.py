@@ -10,9 +10,10 @@ import pytest
 
 from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
-from drkit.drill.faults import api_faults, factory
+from drkit.drill import inject_faults
+from drkit.drill.faults import api_faults
 from drkit.drill.faults.api_faults import ANNOTATION
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import FaultContext
@@ -100,7 +101,7 @@ DRAIN = Injection("drain", "n1", 0.0, 1.0)
 
 
 def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, context: FaultContext) -> None:
-    fault = factory.create_fault(DELETE, context)
+    fault = inject_faults.create_fault(DELETE, context)
     with pytest.raises(FaultFailed):
         fault.inject()
     assert fault.prepare().affected_nodes == ("n1",)
@@ -114,7 +115,7 @@ def test_pod_is_deleted_by_uid_and_needs_no_revert(api: MemoryApi, context: Faul
 
 def test_replacement_pod_with_same_name_is_not_deleted(api: MemoryApi, context: FaultContext) -> None:
     """A StatefulSet reuses pod names, so a new UID confirms the deletion."""
-    fault = factory.create_fault(DELETE, context)
+    fault = inject_faults.create_fault(DELETE, context)
     fault.arm(LONG)
     api.objects[PODS.path][0]["metadata"]["uid"] = "another"
     assert "already deleted" in fault.inject()
@@ -136,7 +137,7 @@ def test_grace_period_is_passed_on_but_is_never_zero(
         return original_answer(method, target, headers, body)
 
     monkeypatch.setattr(api, "answer", record_deletion)
-    fault = factory.create_fault(Injection("delete-pod", "web/a", 0.0, 1.0, {"grace": grace}), context)
+    fault = inject_faults.create_fault(Injection("delete-pod", "web/a", 0.0, 1.0, {"grace": grace}), context)
     fault.arm(LONG)
     fault.inject()
     assert [payload.get("gracePeriodSeconds") for payload in bodies] == [sent]
@@ -147,18 +148,18 @@ def test_unowned_or_missing_pod_is_refused(api: MemoryApi, context: FaultContext
     api.add(PODS, pod("alone", owner=""))
     assert (
         "has no controller"
-        in factory.create_fault(Injection("delete-pod", "web/alone", 0, 1), context).prepare().obstacle
+        in inject_faults.create_fault(Injection("delete-pod", "web/alone", 0, 1), context).prepare().obstacle
     )
-    missing = factory.create_fault(Injection("delete-pod", "web/missing", 0, 1), context)
+    missing = inject_faults.create_fault(Injection("delete-pod", "web/missing", 0, 1), context)
     assert "no pod" in missing.prepare().obstacle
     with pytest.raises(PreflightFailed):
         missing.arm(LONG)
     with pytest.raises(PreflightFailed):
-        factory.create_fault(Injection("delete-pod", "no-namespace", 0, 1), context)
+        inject_faults.create_fault(Injection("delete-pod", "no-namespace", 0, 1), context)
 
 
 def test_ineffective_deletion_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = factory.create_fault(DELETE, context)
+    fault = inject_faults.create_fault(DELETE, context)
     fault.arm(LONG)
     monkeypatch.setattr(type(context.api()), "delete", lambda *_, **__: True)
     fault.inject()
@@ -167,7 +168,7 @@ def test_ineffective_deletion_is_not_confirmed(context: FaultContext, monkeypatc
 
 @pytest.mark.usefixtures("revert_timer")
 def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, context: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     with pytest.raises(FaultFailed):
         fault.inject()
     assert pod_names(api) == {"a", "b", "d"}
@@ -188,7 +189,7 @@ def test_drain_cordons_and_evicts_and_revert_uncordons(api: MemoryApi, context: 
 @pytest.mark.usefixtures("revert_timer")
 def test_existing_cordon_is_preserved(api: MemoryApi, context: FaultContext) -> None:
     stored_node(api)["spec"]["unschedulable"] = True
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     assert "already cordoned" in fault.inject()
     fault.revert()
@@ -207,7 +208,7 @@ def test_eviction_blocked_by_budget_is_retried_and_reported(
     monkeypatch.setattr(api_faults, "_DRAIN_SECONDS", 3)
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     message = fault.inject()
     assert "1 pods evicted" in message
@@ -222,7 +223,7 @@ def test_drain_stops_evicting_after_revert_timer_fires(
     monkeypatch.setattr(api_faults, "_RETRY_SECONDS", 0.05)
     api.budgets.add("a")
     api.on_request = lambda path: setattr(revert_timer, "waiting", "eviction" not in path and revert_timer.waiting)
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
     assert pod_names(api) == {"a", "d"}
@@ -232,7 +233,7 @@ def test_drain_stops_evicting_after_revert_timer_fires(
 def test_ineffective_drain_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(context.api()), "patch", lambda *_, **__: {})
     monkeypatch.setattr(type(context.api()), "evict", lambda *_, **__: True)
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
     assert fault.confirm() == ""
@@ -240,7 +241,7 @@ def test_ineffective_drain_is_not_confirmed(context: FaultContext, monkeypatch: 
 
 @pytest.mark.usefixtures("revert_timer")
 def test_cleanup_uncordons_node_once(api: MemoryApi, context: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     fault.inject()
     assert revert_leftovers("of-the-test", [], kube=context.kube).done == [f"n1 was uncordoned ({RUN}-0)"]
@@ -250,7 +251,7 @@ def test_cleanup_uncordons_node_once(api: MemoryApi, context: FaultContext) -> N
 
 @pytest.mark.usefixtures("revert_timer")
 def test_cordon_is_retried_after_conflict(api: MemoryApi, context: FaultContext) -> None:
-    fault = factory.create_fault(DRAIN, context)
+    fault = inject_faults.create_fault(DRAIN, context)
     fault.arm(LONG)
     api.fail("nodes/n1", status=409)
     api.faults[-1].matches = "^/api/v1/nodes/n1.*fieldManager"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
-from drkit.drill.faults import factory
+from drkit.drill import inject_faults
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.record import NOTHING_TO_REVERT
@@ -48,7 +48,7 @@ class NodeFaultSuite(FaultSuite):
 
     @pytest.fixture
     def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(injection(self.kind, **self.options), context)
+        return lambda: inject_faults.create_fault(injection(self.kind, **self.options), context)
 
     @pytest.fixture
     def has_effect(self, machine: Machine) -> EffectCheck:
@@ -179,20 +179,20 @@ def run_fault_cycle(fault: Fault) -> None:
 
 @pytest.mark.parametrize("process", ["etcd", "containerd", "k3s"])
 def test_killed_process_is_confirmed_and_restarts(process: str, context: FaultContext, machine: Machine) -> None:
-    run_fault_cycle(factory.create_fault(injection("kill-process", process=process, signal="KILL"), context))
+    run_fault_cycle(inject_faults.create_fault(injection("kill-process", process=process, signal="KILL"), context))
     machine.wait_until_healthy()
     assert machine.list_leftovers() == ""
 
 
 def test_service_restart_is_confirmed(context: FaultContext, machine: Machine) -> None:
     """The confirmation is a new systemd invocation ID."""
-    run_fault_cycle(factory.create_fault(injection("restart-service", unit="k3s"), context))
+    run_fault_cycle(inject_faults.create_fault(injection("restart-service", unit="k3s"), context))
     assert machine.list_leftovers() == ""
 
 
 @pytest.mark.usefixtures("machine")
 def test_ineffective_restart_is_not_confirmed(context: FaultContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = factory.create_fault(injection("restart-service", unit="k3s"), context)
+    fault = inject_faults.create_fault(injection("restart-service", unit="k3s"), context)
     fault.arm(LONG)
     monkeypatch.setattr(RevertTimer, "run_guarded", lambda *_, **__: "done")
     fault.inject()
@@ -207,7 +207,7 @@ def test_k3s_binary_is_replaced_and_restored(context: FaultContext, machine: Mac
     before = machine.sh("sha256sum /usr/local/bin/*").stdout
     other = tmp_path / "k3s"
     other.write_text(content + "\n# another one\n")
-    fault = factory.create_fault(injection("upgrade-k3s"), replace(context, k3s_binary=other))
+    fault = inject_faults.create_fault(injection("upgrade-k3s"), replace(context, k3s_binary=other))
     assert fault.prepare().obstacle == ""
     fault.arm(LONG)
     assert fault.confirm() == ""
@@ -236,25 +236,25 @@ def test_k3s_binary_is_replaced_and_restored(context: FaultContext, machine: Mac
 def test_impossible_fault_is_refused_with_reason(
     kind: str, options: dict[str, Any], message: str, context: FaultContext, machine: Machine
 ) -> None:
-    assert message in factory.create_fault(injection(kind, **options), context).prepare().obstacle
+    assert message in inject_faults.create_fault(injection(kind, **options), context).prepare().obstacle
     assert machine.list_leftovers() == ""
 
 
 def test_api_server_cannot_be_isolated_from_the_api(context: FaultContext, machine: Machine) -> None:
     address = machine.sh("hostname -I").stdout.split()[0]
-    fault = factory.create_fault(injection("isolate-from-api", servers=[f"{address}:6443"]), context)
+    fault = inject_faults.create_fault(injection("isolate-from-api", servers=[f"{address}:6443"]), context)
     assert "itself" in fault.prepare().obstacle
 
 
 def test_delay_is_refused_only_without_netem(context: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), context)
+    fault = inject_faults.create_fault(injection("slow-network", delay=0.2, to="peers", peers=[PEER]), context)
     obstacle = fault.prepare().obstacle
     assert obstacle == "" if machine.succeeds(TRY_NETEM) else "modprobe sch_netem" in obstacle
     assert machine.list_leftovers() == ""
 
 
 def test_ssh_keeps_working_during_isolation(context: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("isolate", peers=[machine.gateway, PEER]), context)
+    fault = inject_faults.create_fault(injection("isolate", peers=[machine.gateway, PEER]), context)
     fault.arm(LONG)
     fault.inject()
     assert not machine.succeeds(f"ping -c 1 -W 1 {machine.gateway}")
@@ -265,7 +265,7 @@ def test_ssh_keeps_working_during_isolation(context: FaultContext, machine: Mach
 
 def test_cleanup_removes_filler_file_after_reboot(context: FaultContext, machine: Machine) -> None:
     """A reboot removes the timer and its script, so the file is also recorded on disk."""
-    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
+    fault = inject_faults.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")
@@ -274,7 +274,7 @@ def test_cleanup_removes_filler_file_after_reboot(context: FaultContext, machine
 
 
 def test_revert_removes_filler_file_after_reboot(context: FaultContext, machine: Machine) -> None:
-    fault = factory.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
+    fault = inject_faults.create_fault(injection("fill-disk", path=SMALL_DISK, leave_bytes=2**20), context)
     fault.arm(LONG)
     fault.inject()
     machine.sh("systemctl stop 'drkit-drill-*.timer'; rm -rf /run/drkit-drill")

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, ClassVar, NoReturn
 
 import pytest
 
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, ProviderFailed
-from drkit.drill.faults import factory, revert_timer
+from drkit.drill import inject_faults
+from drkit.drill.faults import revert_timer
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import FaultAssessment, FaultContext
 from drkit.drill.faults.watchdog import (
@@ -27,10 +28,9 @@ from drkit.drill.faults.watchdog import (
     read_note,
     write_note,
 )
+from drkit.drill.preconditions import find_mismatched_servers
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.drill.safety.collect_preconditions import find_mismatched_servers
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.hetzner_power import HetznerPower
@@ -38,6 +38,7 @@ from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
 from tests.contract.faults.conftest import RUN
 from tests.contract.hetzner.restore_steps import TOKEN
+from tests.hetzner_memory import MemoryBackend
 from tests.lab.processes import command_line
 from tests.lab.waiting import until
 from tests.old_cluster import RecordingReporter, client, create_old_cluster, not_none
@@ -102,7 +103,7 @@ class ProviderFaultSuite(FaultSuite):
 
     @pytest.fixture
     def make_fault(self, context: FaultContext) -> FaultFactory:
-        return lambda: factory.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
+        return lambda: inject_faults.create_fault(Injection(self.kind, TARGET_NODE, 0.0, 1.0), context)
 
     @pytest.fixture
     def has_effect(self, api: HetznerStandIn) -> EffectCheck:
@@ -127,9 +128,9 @@ class ProviderFaultSuite(FaultSuite):
         """If forced, the fault is reverted by drkit's next run."""
         injection = Injection(self.kind, TARGET_NODE, 0.0, 1.0)
         with pytest.raises(PreflightFailed, match="no watchdog would revert it"):
-            factory.create_fault(injection, replace(context, watchdog=None)).arm(LONG)
+            inject_faults.create_fault(injection, replace(context, watchdog=None)).arm(LONG)
         assert leftover_notes() == ""
-        fault = factory.create_fault(injection, replace(context, watchdog=None, allow_unwatched=True))
+        fault = inject_faults.create_fault(injection, replace(context, watchdog=None, allow_unwatched=True))
         assert "only this or the next drkit run" in fault.arm(LONG)
         fault.inject()
         assert has_effect()
@@ -158,7 +159,7 @@ class ProviderFaultSuite(FaultSuite):
     ) -> None:
         script = (
             "import sys, time\n"
-            "from drkit.drill.faults import factory\n"
+            "from drkit.drill import inject_faults as factory\n"
             "from drkit.drill.faults.fault import FaultContext\n"
             "from drkit.drill.faults.watchdog import LocalWatchdog\n"
             "from drkit.drill.resolved_scenario import Injection\n"
@@ -312,25 +313,29 @@ def test_target_selected_by_label_cannot_be_detached(power: HetznerPower) -> Non
     with serve_api(MemoryBackend(), TOKEN) as running:
         create_old_cluster(running)
         by_label = HetznerPower(running.token, running.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
-        fault = factory.create_fault(
+        fault = inject_faults.create_fault(
             Injection("detach", TARGET_NODE, 0.0, 1.0), FaultContext(RUN, CLUSTER, {}, power=by_label)
         )
         assert "not a direct target" in refusal_reason(fault)
 
 
 def test_server_unknown_to_provider_is_refused(context: FaultContext) -> None:
-    assert "no machine" in refusal_reason(factory.create_fault(Injection("power-off", "nobody", 0.0, 1.0), context))
+    assert "no machine" in refusal_reason(
+        inject_faults.create_fault(Injection("power-off", "nobody", 0.0, 1.0), context)
+    )
 
 
 def test_server_that_is_already_off_is_refused(context: FaultContext, power: HetznerPower) -> None:
     power.power_off(TARGET_NODE)
-    assert "already off" in refusal_reason(factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context))
+    assert "already off" in refusal_reason(
+        inject_faults.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
+    )
 
 
 def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
     context: FaultContext, api: HetznerStandIn, power: HetznerPower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fault = factory.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
+    fault = inject_faults.create_fault(Injection("power-off", TARGET_NODE, 0.0, 1.0), context)
     real_power_off = power.power_off
 
     def delayed_power_off(server: str) -> None:

@@ -13,11 +13,10 @@ from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import PreflightFailed
-from drkit.drill.faults import factory
+from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog
 from drkit.drill.resolved_scenario import Injection
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from tests.contract.fault_suite import LONG, SHORT
@@ -26,6 +25,7 @@ from tests.contract.faults.machine import NAME
 from tests.contract.faults.test_node_faults import NodeFaultSuite
 from tests.contract.faults.test_provider_faults import TARGET_NODE, is_detached, is_off
 from tests.contract.hetzner.restore_steps import TOKEN
+from tests.hetzner_memory import MemoryBackend
 from tests.lab.waiting import until
 from tests.old_cluster import RecordingReporter, create_old_cluster
 
@@ -85,7 +85,7 @@ def test_host_watchdog_reverts_fault_and_protects_token(
     api: HetznerStandIn,
     machine: Machine,
 ) -> None:
-    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
+    fault = inject_faults.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
     assert fault.prepare().obstacle == ""
     fault.arm(SHORT)
     assert machine.sh(f"stat -c '%a %U' /run/drkit-drill/{RUN}-0/header").stdout.split() == ["600", "root"]
@@ -102,7 +102,7 @@ def test_host_watchdog_reverts_fault_and_protects_token(
 def test_revert_removes_timer_and_token_from_watchdog(
     kind: str, watchdog_context: FaultContext, machine: Machine
 ) -> None:
-    fault = factory.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
+    fault = inject_faults.create_fault(Injection(kind, TARGET_NODE, 0.0, 1.0), watchdog_context)
     fault.arm(LONG)
     assert machine.list_leftovers()
     fault.inject()
@@ -113,7 +113,7 @@ def test_revert_removes_timer_and_token_from_watchdog(
 
 def test_target_cannot_be_its_own_watchdog(watchdog_context: FaultContext) -> None:
     target_node = SshNode(TARGET_NODE, "192.0.2.1", SshConfig())
-    fault = factory.create_fault(
+    fault = inject_faults.create_fault(
         Injection("power-off", TARGET_NODE, 0.0, 1.0), replace(watchdog_context, watchdog=HostWatchdog(target_node))
     )
     assert "affects the watchdog" in fault.prepare().obstacle

@@ -27,7 +27,7 @@ _DRILL = """
 import json, os, signal, sys
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
-from drkit.drill.faults import factory
+from drkit.drill import inject_faults as factory
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
 given = json.loads(sys.stdin.readline())

@@ -14,12 +14,12 @@ import pytest
 
 from drkit.drill.faults import watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.contract.hetzner.restore_steps import TOKEN
+from tests.hetzner_memory import MemoryBackend
 from tests.lab.waiting import until
 from tests.old_cluster import RecordingReporter, create_old_cluster
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 _DRILL = """
 import os, signal, sys, threading
-from drkit.drill.faults import factory
+from drkit.drill import inject_faults as factory
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import LocalWatchdog
 from drkit.drill.resolved_scenario import Injection

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.drill.scenario.scenario_files import load_suite
+from drkit.drill.scenario_files import load_suite
 from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig
 
@@ -59,7 +59,9 @@ def test_suite_without_runnable_scenario_is_invalid_and_releases_lease(config: P
     assert suites.get("errors") == str(len(total["not_run"]))
     (lease,) = kube.objects[LEASES.path]
     assert not lease["spec"].get("holderIdentity")
-    assert lease["metadata"]["annotations"] == {"drkit/operation": "drill nightly"}, "the whole suite should use one Lease"
+    assert lease["metadata"]["annotations"] == {"drkit/operation": "drill nightly"}, (
+        "the whole suite should use one Lease"
+    )
 
 
 def test_suite_plan_continues_after_unrunnable_scenario(config: Path) -> None:

@@ -10,11 +10,10 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.errors import ClusterBusy
-from drkit.drill.faults import factory
+from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
 from drkit.drill.run_suite import lock_drills
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
@@ -22,6 +21,7 @@ from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.contract.hetzner.restore_steps import TOKEN
 from tests.contract.kubeconfigs import kubeconfig
+from tests.hetzner_memory import MemoryBackend
 from tests.old_cluster import RecordingReporter, create_old_cluster
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[HetznerStandIn]:
         create_old_cluster(running, by_label=False)
         monkeypatch.setenv("HCLOUD_ENDPOINT", running.endpoint)
         power = HetznerPower(running.token, running.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
-        fault = factory.create_fault(
+        fault = inject_faults.create_fault(
             Injection("power-off", TARGET_NODE, 0.0, 1.0),
             FaultContext(RUN, CLUSTER, {}, power=power, allow_unwatched=True),
         )

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from tests.contract.hetzner.restore_steps import TOKEN, hetzner
+from tests.hetzner_memory import MemoryBackend
 from tests.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:

@@ -10,8 +10,7 @@ from tests.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
-    from drkit.providers.provider import ProvisionedServer
+    from drkit.providers.provider import DesiredResources, ProvisionedServer
 
 
 TOKEN = "a-token-for-tests"

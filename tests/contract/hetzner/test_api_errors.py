@@ -81,7 +81,9 @@ def test_failed_action_of_a_new_firewall_is_reported(api: HetznerStandIn, provid
 def test_actions_of_a_creation_are_awaited_until_the_timeout(api: HetznerStandIn, lost_responses: int) -> None:
     client = HetznerApi(api.token, api.endpoint, RecordingReporter(), pause=0.005)
     api.project.injected.seconds = 3600
-    api.project.injected.faults = [RequestFault("/firewalls", "POST", times=lost_responses, disconnect=True, after=True)]
+    api.project.injected.faults = [
+        RequestFault("/firewalls", "POST", times=lost_responses, disconnect=True, after=True)
+    ]
     _, actions = client.create("firewalls", "firewall", {"name": "new", "labels": {}})
     client.timeout = 0.1
     with pytest.raises(ProviderFailed, match="set_firewall_rules is still running"):

@@ -29,9 +29,8 @@ from tests.old_cluster import (
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit.providers.provider import ProvisionedServer
+    from drkit.providers.provider import DesiredResources, ProvisionedServer
 
 
 PAST, FUTURE = "2020-01-01T00:00:00Z", "2099-03-01T00:00:00Z"

@@ -12,9 +12,9 @@ from tests.contract.hetzner.test_api_rules import create_first_server, find_reso
 from tests.old_cluster import create_old_cluster, requested_resources
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from tests.hetzner_memory import MemoryBackend
 
 
 # A server with an empty /etc, whose private address arrives after the service has started, and without default route.

@@ -18,16 +18,16 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
 from drkit.lab.hetzner_api.error_responses import FailedAction
-from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
 from drkit.points import signing
 from drkit.providers.hetzner import storage_box
-from drkit.schedule.cronjobs.permissions import egress_rules
-from drkit.schedule.cronjobs.plan_cronjobs import plan_cronjobs
-from drkit.schedule.cronjobs.pod_config import pod_configs
+from drkit.schedule.cronjob_config import pod_configs
+from drkit.schedule.cronjob_objects import egress_rules
+from drkit.schedule.cronjob_plan import plan_cronjobs
 from drkit.vault.borg import BorgVault
 from tests.contract.api_server import memory_api, resource
 from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
 from tests.contract.kubeconfigs import kubeconfig
+from tests.hetzner_memory import add_storage_box
 from tests.old_cluster import RecordingReporter, create_old_cluster
 from tests.unit.audit.reference_cluster import node
 from tests.unit.schedule import cronjobs_tree

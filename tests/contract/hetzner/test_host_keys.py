@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.lab.storage_box_server import BorgServer
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from tests.hetzner_memory import MemoryBackend
 
 
 def test_initial_host_key_is_recorded_and_can_be_replaced(

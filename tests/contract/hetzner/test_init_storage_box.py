@@ -14,10 +14,10 @@ from drkit.common import host_keys, process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ProviderFailed
 from drkit.lab.hetzner_api.error_responses import RequestFault
-from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
 from drkit.providers.hetzner.storage_box import connect
 from tests.contract.cli.test_init_command import init
 from tests.contract.hetzner.test_api_rules import find_resource
+from tests.hetzner_memory import add_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

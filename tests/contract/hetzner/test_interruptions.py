@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hcloud._client import ClientBase
 
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.provider import RETAINED
 from tests.contract.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
+from tests.hetzner_memory import MemoryBackend
 from tests.old_cluster import RESTORE, create_old_cluster, delete_resources, project_state, requested_resources
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit.providers.provider import DesiredResources
 
 
 class Killed(BaseException):

@@ -15,9 +15,9 @@ from tests.contract.hetzner.restore_steps import run_restore_steps
 from tests.old_cluster import RESTORE, client, create_old_cluster, delete_resources, project_state, requested_resources
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from tests.hetzner_memory import MemoryBackend
     from tests.old_cluster import RecordingReporter
 
 

@@ -12,7 +12,7 @@ from tests.old_cluster import create_old_cluster, delete_resources, requested_re
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.provider import DesiredResources
 
 
 class TestHetznerBesideTheOldCluster(ProviderSuite):

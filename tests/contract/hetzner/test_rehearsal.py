@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.providers.desired_resources import DesiredResources
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit.providers.provider import DesiredResources
     from drkit.restore.engine.journal import Journal
 
 

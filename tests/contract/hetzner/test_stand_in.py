@@ -18,8 +18,8 @@ from tests.contract.hetzner.restore_steps import TOKEN
 from tests.old_cluster import NODES, OTHER_KEY, client, create_old_cluster, not_none
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from tests.hetzner_memory import MemoryBackend
 
 
 def assert_server_refused(api: HetznerStandIn, code: str, **body: Any) -> None:

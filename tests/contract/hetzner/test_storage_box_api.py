@@ -10,8 +10,8 @@ from hcloud.locations import Location
 from hcloud.storage_box_types import StorageBoxType
 from hcloud.storage_boxes import StorageBoxSnapshotPlan
 
-from drkit.lab.hetzner_api.storage_box_handlers import add_storage_box
 from drkit.providers.hetzner import storage_box
+from tests.hetzner_memory import add_storage_box
 
 if TYPE_CHECKING:
     from hcloud.storage_boxes import BoundStorageBox

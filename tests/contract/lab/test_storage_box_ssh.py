@@ -12,7 +12,7 @@ from drkit.common.config.model import Config
 from drkit.common.errors import NoRepository
 from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from drkit.points import catalog
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 from tests.lab.waiting import until
 from tests.storage_box import client, install_key, sftp, ssh
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.verify.verify_run import VerifyRun
+from drkit.backup.verify_run import VerifyRun
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.clock import SystemClock

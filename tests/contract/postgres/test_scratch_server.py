@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import psycopg
 import pytest
 
-from drkit.backup.verify.deep_verification import create_scratch_database
+from drkit.backup.verify_deep import create_scratch_database
 from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter

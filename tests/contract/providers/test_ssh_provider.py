@@ -14,7 +14,7 @@ from tests.contract.provider_suite import ProviderSuite
 from tests.old_cluster import RESTORE
 
 if TYPE_CHECKING:
-    from drkit.providers.desired_resources import DesiredResources
+    from drkit.providers.provider import DesiredResources
 
 
 class TestSsh(ProviderSuite):

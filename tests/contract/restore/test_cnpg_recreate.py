@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, TypeVar
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster
-from drkit.cluster.kube.api import FIELD_MANAGER
+from drkit.cluster.kube.api import FIELD_MANAGER, Operation, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import HttpApi
-from drkit.cluster.kube.operations import Operation, patch_if_exists, perform_operation
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.restore.databases.cnpg_recreate import create_cluster, remove_old_cluster

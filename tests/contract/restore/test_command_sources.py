@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.backup.verify.deep_verification import ContentReport, verify_contents
+from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.cli.checks.cluster_checks import _check_command
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
-from drkit.points.shrinkage import detect_shrinkage, measure_content
+from drkit.points.retention import detect_shrinkage, measure_content
 from drkit.restore.objects.suspend_workloads import suspend
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from tests.command_pod import PODS, CommandPod, command_pod

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import SourceEntry

@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from drkit.cluster.kube.api import Object
-    from drkit.cluster.nodes.remote_process import WatchedProcess
+    from drkit.cluster.nodes.node import WatchedProcess
 
 
 PODS = resource("pods", "Pod")
@@ -238,7 +237,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     for command in ("restore", "points"):
         monkeypatch.setattr(f"drkit.cli.{command}.set_up", lambda _: setup)
     monkeypatch.setattr("drkit.restore.nodes.cluster_api.AdminApi.api", lambda *_: api)
-    monkeypatch.setattr("drkit.restore.volumes.volume_steps.connect_node", lambda *_: node)
+    monkeypatch.setattr("drkit.restore.workload_data.connect_node", lambda *_: node)
     return Live(node.cluster.path)
 
 

@@ -15,22 +15,21 @@ from drkit.common.errors import TargetNotEmpty
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import PendingDataDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step
-from drkit.restore.objects.object_selection import SOURCE
-from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
-from drkit.restore.objects.rehearsal_isolation import (
+from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, Step
+from drkit.restore.nodes.server_access import TargetMachines
+from drkit.restore.objects.isolation import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
     create_namespaces,
     namespace_labels,
     reap_namespaces,
 )
+from drkit.restore.objects.object_selection import MANIFESTS_SOURCE
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import RestoreRequest
-from drkit.restore.servers.server_access import TargetMachines
-from drkit.schedule.cronjobs.pods import labels as own_labels
+from drkit.schedule.cronjob_objects import labels as own_labels
 from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.contract.cluster_site import ClusterSite, cluster_site
 from tests.old_cluster import RecordingReporter
@@ -144,7 +143,7 @@ def rehearse(site: ClusterSite, expires: datetime, part: str = "docfast") -> str
         reporter=RecordingReporter(),
     )
     with ExitStack() as stack, TargetMachines(plan, site.config) as machines:
-        sealed = BackedUpObjects(context.vaults, {SOURCE: sources[SOURCE]}, request, stack)
+        sealed = BackedUpObjects(context.vaults, {MANIFESTS_SOURCE: sources[MANIFESTS_SOURCE]}, request, stack)
         actions = ObjectSteps(context, machines, sealed, cast("AdminApi", _MemoryTarget(site.api))).actions()
         with RecordingReporter().task("apply") as task:
             actions[cluster_plan.APPLY].run(StepCall(step, attempt, is_retry=False, results={}, task=task))

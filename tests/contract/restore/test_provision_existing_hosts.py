@@ -15,12 +15,11 @@ from drkit.restore.context import RestoreContext
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.nodes import provision
+from drkit.restore.nodes.provision import Infrastructure, ProvisionSteps, load_infrastructure
+from drkit.restore.nodes.server_access import TargetMachines
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, MachineSpec, RebuildSpec
-from drkit.restore.servers import provision
-from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
-from drkit.restore.servers.provision import ProvisionSteps
-from drkit.restore.servers.server_access import TargetMachines
 from tests.contract.restore.test_traffic_cutover import with_options
 from tests.old_cluster import RecordingReporter
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.restore.engine.step_details import PostgresDetails
-from drkit.restore.objects.rehearsal_isolation import RehearsalFilter
+from drkit.restore.engine.step_graph import PostgresDetails
+from drkit.restore.objects.isolation import RehearsalFilter
 from tests.contract.api_server import CONFIG_MAPS, resource
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     import pytest
 
     from tests.contract.cluster_site import ClusterSite
+
 
 __all__ = ["site"]
 

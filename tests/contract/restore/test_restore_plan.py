@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.cluster.volume_claims import UncoveredVolume
 from drkit.common.clock import SystemClock
@@ -21,7 +20,7 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.restore.engine import journal
-from drkit.vault.configured import open_vaults
+from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -128,7 +127,9 @@ def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
 
 def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster")
-    assert "ssh.key: expected the key to log in" in plan["missing_settings"], "the plan should list missing prerequisites"
+    assert "ssh.key: expected the key to log in" in plan["missing_settings"], (
+        "the plan should list missing prerequisites"
+    )
     assert plan["mode"] == "etcd"
     ids = [step["id"] for step in plan["steps"]]
     assert ids[0] == "network"

@@ -15,11 +15,10 @@ from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.engine.executor import StepAction, StepCall
-from drkit.restore.engine.step_details import NodeDetails, PendingDataDetails
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.engine.step_graph import NodeDetails, PendingDataDetails, PlannedSource, RestorePlan, Step
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.image_pulls import report_image_pulls
 from drkit.restore.nodes import stale_objects
+from drkit.restore.nodes.cluster_api import report_image_pulls
 from drkit.restore.nodes.node_replacement import NewNode
 from drkit.restore.nodes.node_steps import NodeSetups, NodeSteps
 from drkit.restore.request import RestoreRequest

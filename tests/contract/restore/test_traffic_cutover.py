@@ -16,27 +16,25 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.lab.hetzner_api.cloud_backend import MemoryBackend
 from drkit.lab.hetzner_api.http_server import serve_api
-from drkit.lab.workload.templates import generate_certificate
-from drkit.providers.desired_resources import DesiredFloatingIp, OldServer
+from drkit.lab.workload.artifacts import generate_certificate
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import DnsRecordSet
+from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer
 from drkit.restore import teardown
 from drkit.restore.context import RestoreContext
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.node_replacement import NewNode
+from drkit.restore.nodes.provision import Infrastructure, ProvisionSteps, load_infrastructure
+from drkit.restore.nodes.server_access import TargetMachines, server_to_result
 from drkit.restore.old_cluster import check_health_url
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
 from drkit.restore.request import RestoreRequest
-from drkit.restore.servers.infrastructure import Infrastructure, load_infrastructure
-from drkit.restore.servers.provision import ProvisionSteps
-from drkit.restore.servers.server_access import TargetMachines, server_to_result
 from drkit.restore.traffic_cutover import CutoverSteps
 from tests import old_cluster
+from tests.hetzner_memory import MemoryBackend
 from tests.old_cluster import RecordingReporter, client, create_old_cluster
 
 if TYPE_CHECKING:

@@ -14,36 +14,33 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.backup.sources.topology import TopologySource
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state
 from drkit.common.clock import SystemClock
-from drkit.common.errors import ConnectionCut, DrkitError, RestoreFailed, VerificationFailed
+from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.archive_reader import read_globals
 from drkit.points.descriptor import PARTIAL
 from drkit.points.selection import select_newest
 from drkit.points.signing import load_verifier
 from drkit.restore.engine import journal
-from drkit.restore.engine.attempt import execute_plan
+from drkit.restore.engine.attempt import VaultFallback, execute_plan
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.report_output import save_report
-from drkit.restore.engine.step_details import NodeDetails, StepDetails, VolumeDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
 from drkit.restore.nodes.node_steps import NodeSetups
 from drkit.restore.nodes.restore_datastore import DatastoreArchive, _upload
 from drkit.restore.objects.object_steps import BackedUpObjects
 from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.plan.planner import RestorePlanner
-from drkit.restore.vault_fallback import VaultFallback
-from drkit.restore.volumes.volume_steps import VolumeSteps
+from drkit.restore.workload_data import VolumeSteps
 from tests.contract.api_server import memory_api
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.memory_vault import MemoryVault
@@ -215,7 +212,7 @@ def fallback_sources(warnings: list[str]) -> tuple[str, ...]:
     return tuple(sorted(warning.partition(middle)[0].removeprefix("cannot read ") for warning in warnings))
 
 
-@pytest.mark.parametrize("error", [VerificationFailed, ConnectionCut])
+@pytest.mark.parametrize("error", [VerificationFailed, VaultConnectionLost])
 def test_preflight_and_steps_fall_back(damaged_site: TwoVaultSite, error: type[DrkitError]) -> None:
     """The restore ends with a verified volume, and its report names each source."""
     damaged_site.first.error = error
@@ -244,7 +241,7 @@ def test_into_falls_back_for_every_kind_and_the_descriptor(damaged_site: TwoVaul
 
 def test_failure_of_all_copies_names_each_vault(damaged_site: TwoVaultSite) -> None:
     """The error is transient if one of its causes is."""
-    damaged_site.first.error, damaged_site.second.error = ConnectionCut, VerificationFailed
+    damaged_site.first.error, damaged_site.second.error = VaultConnectionLost, VerificationFailed
     error = damaged_site.run("restore", "--into", str(damaged_site.directory / "out"), expect=13)["error"]
     assert (error["message"], error["transient"]) == ("vault cluster failed\nvault offsite failed", True)
     assert not list((damaged_site.directory / "out").iterdir())
@@ -257,12 +254,14 @@ def test_verify_continues_with_the_second_vault(empty_site: TwoVaultSite, option
     empty_site.first.error = VerificationFailed
     verified = empty_site.run("verify", *options, expect=13)["checked"]
     for name in SOURCES[2:]:
-        results = [(item["subject"].split()[-1], not item["problems"]) for item in verified if item["subject"].startswith(name)]
+        results = [
+            (item["subject"].split()[-1], not item["problems"]) for item in verified if item["subject"].startswith(name)
+        ]
         assert results == [("cluster", False), ("offsite", True)]
     empty_site.run("verify", *options, "--from-vault", "offsite")
     empty_site.run("verify", *options, "--from-vault", "cluster", expect=13)
     empty_site.run("verify", *options, "--from-vault", "typo", expect=2)
-    empty_site.first.error = ConnectionCut
+    empty_site.first.error = VaultConnectionLost
     assert CliRunner().invoke(app, ["verify", *options]).exit_code == 10
 
 

@@ -16,17 +16,16 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from drkit.backup.sources.volumes import ClaimSource
-from drkit.backup.verify.deep_verification import ContentReport, verify_contents
+from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes import volume_archive
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
+from drkit.restore import workload_data
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import NodeDetails, VolumeDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
-from drkit.restore.volumes import volume_steps
 from tests.contract.api_server import MemoryApi, memory_api, resource
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.memory_vault import MemoryVault, store_source
@@ -107,7 +106,7 @@ class Cluster:
 
     def _provision(self) -> None:
         (claim,) = self.api.objects[CLAIMS.path]
-        selected_node = (claim["metadata"].get("annotations") or {}).get(volume_steps.SELECTED_NODE)
+        selected_node = (claim["metadata"].get("annotations") or {}).get(workload_data.SELECTED_NODE)
         if selected_node == "k3s-w1" and "volumeName" not in claim["spec"]:
             self.claim = claim
             self.bind()
@@ -152,7 +151,7 @@ class Restore:
             {"vaults": {"cluster": vault}, "sources": {entry.name: entry}, "plan": RestorePlan("new", (), ())},
         )
         new = type("New", (), {"api": lambda *_: connect(cluster.api.access)})
-        loader = volume_steps.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
+        loader = workload_data.VolumeSteps(cast("Any", context), cast("Any", Machines(node)), cast("Any", new()))
         self._actions = loader.actions()
         attempt = type("Attempt", (), {"journal": type("Journal", (), {"restore": "restore-1"}), "write": dict})
         details = VolumeDetails(claim="/".join(NAME), source=entry.name, node="old-w1", survived=survived)
@@ -258,7 +257,7 @@ def test_load_replaces_only_files_of_an_interrupted_attempt(cluster: Cluster, lo
         with pytest.raises(RestoreFailed, match="is not empty; nothing was changed"):
             restore.load()
     assert (cluster.path / "mine").read_text() == "existing data"
-    cluster.claim["metadata"]["annotations"] = {volume_steps.LOADING: "restore-1"}
+    cluster.claim["metadata"]["annotations"] = {workload_data.LOADING_ANNOTATION: "restore-1"}
     (cluster.path / "half").write_text("of a killed attempt")
     restore.load()
     assert [path.name for path in cluster.path.iterdir()] == ["mine"]
@@ -405,7 +404,7 @@ def test_zeros_and_holes_are_the_same_content(tmp_path: Path) -> None:
                 file.write(b"\1")
         os.utime(directory / "file", (1, 1))
         os.utime(directory, (1, 1))
-        results.append(volume_steps.list_volume(LocalNode("here"), str(directory)))
+        results.append(workload_data.list_volume(LocalNode("here"), str(directory)))
     assert volume_archive.diff_listings(results[0], results[1]) == []
     assert results[0].digest == results[1].digest
     assert volume_archive.diff_listings(results[0], results[2]) == ["file differs"]

@@ -11,8 +11,7 @@ import pytest
 import yaml
 
 from drkit.backup import merge_runs
-from drkit.backup.backup_request import BackupRequest
-from drkit.backup.backup_run import BackupRun
+from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.config.sections import source_names
@@ -20,8 +19,8 @@ from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, catalog, signing
-from drkit.schedule.cronjobs.kustomize import render_tree
-from drkit.schedule.cronjobs.pod_config import SECRETS_DIR
+from drkit.schedule.cronjob_config import SECRETS_DIR
+from drkit.schedule.kustomize import render_tree
 from tests.contract.memory_vault import MemoryVault
 from tests.unit.clocks import ManualClock
 from tests.unit.schedule.cronjobs_tree import config
@@ -109,7 +108,7 @@ class Pods:
         """Run the prune job and return the IDs of the pruned points."""
         settings, vaults = self._pod(PRUNE)
         work = PruneRun(settings, vaults, signing.load_verifier(settings), self.clock, PlainReporter())
-        return {point for result in work.execute(carry_out=True, accepted=accepted) for point in result.removed}
+        return {point for result in work.execute(apply=True, accepted=accepted) for point in result.removed}
 
     def steal(self, point: str) -> None:
         """Delete all archives of a point, as an attacker with the backup key could."""

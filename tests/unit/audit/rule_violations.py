@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 from drkit.audit.audit_snapshot import CertificateInfo, DrillMeasurement, EtcdUsage, ReplicationLag, SourceBackup
+from drkit.cluster.declared_patches import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.manifests.object_diff import CHANGED, FieldChange, ObjectChange
-from drkit.cluster.patches.apply import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from tests.unit.audit.cluster_changes import (
     Case,
     add_objects,

@@ -15,6 +15,7 @@ from drkit.audit.outage_model import (
     NODE_DOWN,
     NODE_ISOLATED,
     POD_DELETED,
+    DurationRange,
     FailureCase,
     FailurePath,
     ProbeSampling,
@@ -22,8 +23,7 @@ from drkit.audit.outage_model import (
     combine_paths,
 )
 from drkit.audit.predict import predict_outage, predict_probes
-from drkit.audit.settings import dependencies, read_settings
-from drkit.audit.step_durations import DurationRange
+from drkit.audit.settings import read_settings, request_routing
 from drkit.drill.judge.entries import SentRequest
 from drkit.drill.judge.outages import OutageCriteria, find_outages
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
@@ -171,9 +171,9 @@ def test_database_dependency_is_detected_from_config_maps_and_secrets() -> None:
     referring = snapshot(
         app_container(env=[{"name": "URI", "valueFrom": {"secretKeyRef": {"name": "database", "key": "u"}}}])
     )
-    assert dependencies.backend_secret_names(referring) == {("docfast", "database")}
-    named = dependencies.services_in_secret(
-        secret(u=URI, other="main-db-rw"), dependencies.postgres_services(referring)
+    assert request_routing.backend_secret_names(referring) == {("docfast", "database")}
+    named = request_routing.services_in_secret(
+        secret(u=URI, other="main-db-rw"), request_routing.postgres_services(referring)
     )
     assert named == ("postgres/main-db-pooler",)
     assert database_services(referring) == ()

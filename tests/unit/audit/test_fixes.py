@@ -118,7 +118,9 @@ def test_patch_preserves_other_list_items() -> None:
     rules = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     bouncer = {"name": "pgbouncer", "resources": {}}
     custom_pooler = pooler_spec(template={"spec": {"containers": [bouncer], "affinity": rules}})
-    (colocated,) = rule_findings(hardened(combine(custom_pooler, move_pods("main-db-pooler", "k3s-w1"))), "poolers-on-one-node")
+    (colocated,) = rule_findings(
+        hardened(combine(custom_pooler, move_pods("main-db-pooler", "k3s-w1"))), "poolers-on-one-node"
+    )
     spec = colocated.fix.patch["spec"]["template"]["spec"]
     assert spec["containers"] == [bouncer]
     assert spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0] == term

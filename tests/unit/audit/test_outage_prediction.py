@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.audit import outage_model, step_durations
+from drkit.audit import outage_model
 from drkit.audit.outage_model import (
     DRAINED,
     NODE_DOWN,
@@ -23,12 +23,12 @@ from drkit.audit.outage_model import (
 from drkit.audit.predict import failure_for_injection, predict_outage, predict_probes, target_for_probe
 from drkit.audit.settings import read_settings
 from drkit.audit.settings.kubernetes_timing import read_eviction
-from drkit.audit.settings.timing_model import KEYS, TimingValue, apply_overrides
+from drkit.audit.settings.timing_model import OVERRIDE_KEYS, TimingValue, apply_overrides
 from drkit.common.errors import UsageError
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Drill, Injection, Probe
 from drkit.drill.verdict import PARTS
 from drkit.lab.balancer_checks import to_health_checks
-from drkit.lab.haproxy_config import INGRESS, HaproxyState
+from drkit.lab.routing_config import INGRESS_SERVICES, HaproxyState
 from tests.unit.audit.reference_cluster import Objects, node, pods, snapshot, workload
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def test_default_grace_period_is_40_seconds_before_kubernetes_1_32() -> None:
     [("", 40, 55), ("node.grace=40s", 30, 45), ("node.grace=16s", 10, 25), ("node.grace=10s", 0, 15)],
 )
 def test_node_loss_detection_bounds_follow_the_grace_period(overrides: str, low: float, high: float) -> None:
-    duration = step_durations.node_timeout(apply_overrides(read_settings(snapshot()), overrides).loss)
+    duration = outage_model.node_timeout(apply_overrides(read_settings(snapshot()), overrides).loss)
     assert (duration.low, duration.high) == (low, high)
 
 
@@ -129,7 +129,7 @@ def test_detection_formula_matches_simulated_node_controller(
     last = renewals + 10 * math.floor((fault + 200 - renewals) / 10) - 200
     seen = check_offset + 5 * math.ceil((last - check_offset) / 5)
     noticed = next(at for k in range(1000) if (at := seen + 5 * k) >= max(seen + grace, fault))
-    duration = step_durations.node_timeout(loss)
+    duration = outage_model.node_timeout(loss)
     assert duration.low - 1e-6 <= noticed - fault <= duration.high + 1e-6
 
 
@@ -137,9 +137,11 @@ def test_detection_formula_matches_simulated_node_controller(
     ("overrides", "high", "low"),
     [("", 55, 40), ("lb.interval=3s,lb.timeout=1s", 10, 7), ("lb.interval=3s", 12, 9)],
 )
-def test_unresponsive_target_is_dropped_after_consecutive_failed_checks(overrides: str, high: float, low: float) -> None:
+def test_unresponsive_target_is_dropped_after_consecutive_failed_checks(
+    overrides: str, high: float, low: float
+) -> None:
     """The timeout of a check is capped at its interval."""
-    duration = step_durations.unresponsive_target_time(apply_overrides(read_settings(snapshot()), overrides).checks[0])
+    duration = outage_model.unresponsive_target_time(apply_overrides(read_settings(snapshot()), overrides).checks[0])
     assert (duration.low, duration.high) == (low, high)
 
 
@@ -303,7 +305,9 @@ def test_synchronous_commits_wait_until_node_loss_is_detected() -> None:
 def test_lost_pooler_and_its_reconnect_delay_extend_the_outage() -> None:
     pooled = ProbeTarget("sql-write", database="postgres/main-db", route="pooler")
     settings = read_settings(snapshot(operator_leader_on("k3s-w2")))
-    direct, indirect = (predict_outage(settings, target, FailureCase(NODE_DOWN, "k3s-w2")) for target in (WRITE, pooled))
+    direct, indirect = (
+        predict_outage(settings, target, FailureCase(NODE_DOWN, "k3s-w2")) for target in (WRITE, pooled)
+    )
     assert bounds(indirect)[0] >= 40
     assert indirect.seconds > direct.seconds
     tuned = apply_overrides(settings, "pooler.login-retry=1s,pooler.connect-timeout=3s,node.grace=10s")
@@ -349,7 +353,7 @@ def test_controller_failover_delays_detection_by_its_lease() -> None:
     def three(by_kind: Objects) -> None:
         by_kind["nodes"] += [node(f"k3s-s{n}", f"10.0.0.{n}", server=True, etcd=True) for n in (5, 6)]
 
-    duration = step_durations.node_detection_time(read_settings(snapshot(three)), "k3s-mgr")
+    duration = outage_model.node_detection_time(read_settings(snapshot(three)), "k3s-mgr")
     assert duration is not None
     assert (duration.low, duration.high) == (40, 17.4 + 55)
 
@@ -422,7 +426,9 @@ def test_drill_gets_a_prediction_for_each_probe() -> None:
     unknown = dataclasses.replace(drill, injections=(Injection("slow-network", "k3s-w1", 5.0, 60.0),))
     assert predict_probes(settings, unknown) == {}
     deleted = Injection("delete-pod", "docfast/docfast-6f9c-x2", 5.0, 60.0)
-    assert failure_for_injection(settings, deleted) == FailureCase(POD_DELETED, pod_owner="docfast/docfast", duration=60.0)
+    assert failure_for_injection(settings, deleted) == FailureCase(
+        POD_DELETED, pod_owner="docfast/docfast", duration=60.0
+    )
 
 
 def test_what_if_rejects_invalid_settings() -> None:
@@ -440,14 +446,14 @@ def test_what_if_rejects_invalid_settings() -> None:
     assert apply_overrides(settings, "") == settings
 
 
-@pytest.mark.parametrize("key", sorted(set(KEYS) - {"cnpg.lease"}))
+@pytest.mark.parametrize("key", sorted(set(OVERRIDE_KEYS) - {"cnpg.lease"}))
 def test_every_what_if_key_has_an_effect(key: str) -> None:
     changed = apply_overrides(read_settings(snapshot()), f"{key}=7s")
     assert f"--what-if {key}=7s" in str(changed)
 
 
 def test_lab_load_balancer_is_read_without_provider_topology() -> None:
-    listed = to_health_checks(HaproxyState(INGRESS, {"k3s-w1": "10.0.0.3", "k3s-w2": "10.0.0.4"}), "lb")
+    listed = to_health_checks(HaproxyState(INGRESS_SERVICES, {"k3s-w1": "10.0.0.3", "k3s-w2": "10.0.0.4"}), "lb")
     settings = read_settings(snapshot(change_project=lambda project: project["load_balancers"].clear()), listed)
     assert [check.port for check in settings.checks] == [80, 443]
     assert bounds(predict_outage(settings, PAGE, FailureCase(NODE_DOWN, "k3s-w1"))) == (40, 57)

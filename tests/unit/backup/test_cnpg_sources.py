@@ -9,7 +9,7 @@ import pytest
 
 from drkit.backup.sources import cnpg_databases
 from drkit.cluster.cnpg import PostgresInstance, wait_for_instance
-from drkit.common.errors import KubeUnreachable, SourceFailed, StartAgain
+from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
 from tests.unit.cluster.test_cnpg import MAIN, FakePsql, cluster, pod
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def source(api: FakeKube) -> cnpg_databases.CnpgDatabaseSource:
 def test_dump_canceled_by_a_replica_is_retried_on_the_primary() -> None:
     """A recovery conflict would cancel a long dump on the replica every time."""
     shop = source(FakeKube('{"position":"0/1","unlogged":false}'))
-    with shop.open() as stream, pytest.raises(StartAgain, match="main-db-2, a replica, cancelled"):
+    with shop.open() as stream, pytest.raises(SourceInterrupted, match="main-db-2, a replica, cancelled"):
         stream.finish()
     with shop.open() as stream:
         stream.finish()
@@ -147,5 +147,5 @@ def test_dump_survives_an_unready_pod_but_not_a_terminated_container() -> None:
         api.ready = False
         stream.finish()
         api.state = "terminated"
-        with pytest.raises(StartAgain, match="has been replaced or restarted"):
+        with pytest.raises(SourceInterrupted, match="has been replaced or restarted"):
             stream.finish()

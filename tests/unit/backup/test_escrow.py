@@ -12,11 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.escrow import bundle, export_bundle, open_bundle, paper_copy
+from drkit.backup.escrow import bundle, export_bundle, open_bundle
 from drkit.backup.escrow.bundle import EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.backup.escrow.collect_keys import assign_file_names, find_secret_references, rewrite_config_paths
-from drkit.backup.escrow.export_bundle import ExportRecord
-from drkit.backup.escrow.paper_copy import render_readme
+from drkit.backup.escrow.export_bundle import ExportRecord, render_readme
 from drkit.common.config import loader
 from drkit.common.config.loader import edit_config, with_trusted_key
 from drkit.common.errors import DrkitError, VerificationFailed
@@ -108,7 +107,8 @@ def test_rewritten_configuration_refers_to_bundle_files_and_keeps_comments() -> 
     text = rewrite_config_paths(FULL, config, files)
     updated = parsed(text)
     assert {
-        reference.config_path: str(getattr(reference.value, "file", reference.value)) for reference in find_secret_references(updated)
+        reference.config_path: str(getattr(reference.value, "file", reference.value))
+        for reference in find_secret_references(updated)
     } == files
     assert updated.clusters["new one"].servers == ["a"]
     for comment in ("# the shop's", "# as it is called", "# the box", "# the second", "# the end"):
@@ -219,26 +219,26 @@ def armored(content: bytes) -> str:
 @given(st.binary(min_size=1, max_size=600), st.sampled_from(["{}", "  {}  ", "\t{}", "> no\n{}\nat all"]))
 def test_paper_copy_is_read_despite_extra_text_and_spacing(content: bytes, line_format: str) -> None:
     text = armored(content)
-    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in paper_copy.encode_paper_lines(text))
-    assert paper_copy.is_paper_copy(printed)
-    assert paper_copy.decode_paper_lines(printed) == text
+    printed = "\n".join(line_format.format(line.replace(" ", "  ")) for line in export_bundle.encode_paper_lines(text))
+    assert export_bundle.is_paper_copy(printed)
+    assert export_bundle.decode_paper_lines(printed) == text
 
 
 @given(st.binary(min_size=200, max_size=400), st.data())
 def test_misread_character_is_detected_with_its_line(content: bytes, data: st.DataObject) -> None:
-    lines = paper_copy.encode_paper_lines(armored(content))
+    lines = export_bundle.encode_paper_lines(armored(content))
     number = data.draw(st.integers(0, len(lines) - 1))
     columns = [at for at, character in enumerate(lines[number]) if character not in " -/:"]
     column = data.draw(st.sampled_from(columns))
     other = data.draw(st.sampled_from([char for char in "0Ol1Ia7+" if char.lower() != lines[number][column].lower()]))
     lines[number] = lines[number][:column] + other + lines[number][column + 1 :]
     with pytest.raises(VerificationFailed, match=rf"\b{number + 1}\b"):
-        paper_copy.decode_paper_lines("\n".join(lines))
+        export_bundle.decode_paper_lines("\n".join(lines))
 
 
 def test_printed_page_has_no_secrets_or_external_resources() -> None:
     text = armored(bytes(300))
-    markup = paper_copy.render_paper_copy(
+    markup = export_bundle.render_paper_copy(
         material(b"correct horse").essentials(), ["age1<x>"], "2026-03-01T12:00:00Z", text
     )
     assert "correct horse" not in markup
@@ -246,7 +246,7 @@ def test_printed_page_has_no_secrets_or_external_resources() -> None:
     assert "age1&lt;x&gt;" in markup
     assert "cluster.kubeconfig: not essential: omitted from the paper copy" in markup
     assert "http" not in markup.replace("http-equiv", "")
-    assert paper_copy.decode_paper_lines(markup) == text
+    assert export_bundle.decode_paper_lines(markup) == text
 
 
 def test_instructions_explain_importing_the_repository_key() -> None:

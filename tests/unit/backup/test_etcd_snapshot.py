@@ -57,7 +57,9 @@ def test_snapshot_status_is_independent_of_page_layout(
     buckets = {b"key": key_bucket(history), **{name: sorted(pairs.items()) for name, pairs in others.items()}}
     content = database(buckets, shape, random)
     fingerprint = etcd_snapshot.fingerprint_snapshot(Trickle(snapshot(content)))
-    assert (fingerprint.revision, fingerprint.keys, fingerprint.hash, list(fingerprint.bootstrap)) == expected(buckets, history)
+    assert (fingerprint.revision, fingerprint.keys, fingerprint.hash, list(fingerprint.bootstrap)) == expected(
+        buckets, history
+    )
     assert fingerprint.size == len(content)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.backup.verify.results import (
+from drkit.backup.verify_results import (
     KnownProblem,
     VerifyResult,
     merge_known_problems,

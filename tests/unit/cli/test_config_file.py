@@ -74,16 +74,18 @@ FOUND = st.builds(
         SshLogin, user=TRICKY_TEXT, key=st.just(Path("/a key")), port=st.one_of(st.none(), st.integers(1, 65535))
     ),
     machines=st.lists(
-        st.builds(DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT),
+        st.builds(
+            DiscoveredNode, name=TRICKY_TEXT, address=TRICKY_TEXT, is_server=st.booleans(), ssh_error=TRICKY_TEXT
+        ),
         max_size=3,
     ).map(tuple),
     postgres=st.lists(
         st.builds(DiscoveredPostgres, name=TRICKY_TEXT, databases=st.lists(TRICKY_TEXT, max_size=2).map(tuple)),
         max_size=2,
     ).map(tuple),
-    health_urls=st.lists(st.builds(ProbedUrl, url=TRICKY_TEXT, healthy=st.booleans(), message=TRICKY_TEXT), max_size=2).map(
-        tuple
-    ),
+    health_urls=st.lists(
+        st.builds(ProbedUrl, url=TRICKY_TEXT, healthy=st.booleans(), message=TRICKY_TEXT), max_size=2
+    ).map(tuple),
     project=st.one_of(
         st.none(),
         st.builds(
@@ -98,9 +100,9 @@ FOUND = st.builds(
         ),
     ),
     vault=st.sampled_from(["", "/srv/vault", "/srv/a b: #", "ssh://u1@box.example:23/./k3s"]),
-    missing=st.lists(st.builds(FailedLookup, subject=TRICKY_TEXT, reason=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2).map(
-        tuple
-    ),
+    missing=st.lists(
+        st.builds(FailedLookup, subject=TRICKY_TEXT, reason=TRICKY_TEXT, hint=TRICKY_TEXT), max_size=2
+    ).map(tuple),
 )
 REFERENCE = DiscoveredCluster(
     "docfast",
@@ -125,7 +127,9 @@ def render_and_load(discovered: DiscoveredCluster) -> Config:
 def test_arbitrary_names_render_a_valid_configuration(discovered: DiscoveredCluster) -> None:
     config = render_and_load(discovered)
     assert config.drills.allow == []
-    assert set(config.vaults) == ({"cluster", "databases"} if discovered.kubeconfig or discovered.machines else {"databases"})
+    assert set(config.vaults) == (
+        {"cluster", "databases"} if discovered.kubeconfig or discovered.machines else {"databases"}
+    )
     servers = [machine for machine in discovered.machines if machine.is_server]
     expected = [(server.name, server.address) for server in servers]
     assert [(server.name, server.address) for server in config.cluster.servers] == [

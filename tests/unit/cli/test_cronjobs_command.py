@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.errors import ConfigurationError
-from drkit.schedule.cronjobs.kustomize import render_tree
+from drkit.schedule.kustomize import render_tree
 from tests.unit.schedule.cronjobs_tree import ROOT, config, config_document
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.common import diagnostics, process, state
+from drkit.common import process, progress, state
 from drkit.common.redaction import register_secret
 
 CONFIG = """\
@@ -52,7 +52,7 @@ def test_debug_shows_the_cause_and_keeps_json_logs_valid() -> None:
 
 def test_arguments_are_masked_before_they_are_quoted() -> None:
     lines: list[str] = []
-    with diagnostics.capture(lines.append):
+    with progress.capture_log(lines.append):
         process.run(["true", register_secret("it's hush"), "https://me:hush@host", "--token=hush"], deadline=60)
     assert lines[0].endswith("true '***' 'https://me:***@host' '--token=***'")
 
@@ -61,8 +61,8 @@ def test_only_the_last_logs_are_kept() -> None:
     for number in range(12):
         state.write_durably(state.state_dir() / "logs" / f"19{number:02}.log", "old")
     drkit("points")
-    assert len(diagnostics.saved_logs()) == diagnostics.SAVED_LOGS
-    assert "exit code 4" in diagnostics.saved_logs()[-1].read_text()
+    assert len(progress.saved_logs()) == progress.SAVED_LOGS
+    assert "exit code 4" in progress.saved_logs()[-1].read_text()
 
 
 def test_bundle_has_the_last_failure_and_no_secret() -> None:

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.cluster import lease
+from drkit.cluster.addons import OwnedAddon, ensure_manifests, ensure_skip_files, find_owned_addons
+from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.connect import LocalNode
-from drkit.cluster.patches.addons import OwnedAddon, ensure_manifests, ensure_skip_files, find_owned_addons
-from drkit.cluster.patches.apply import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.loader import load_config
 from tests.contract.api_field_ownership import FieldOwnership
 from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
@@ -92,7 +92,9 @@ def test_audit_reports_drift_until_patches_are_applied(
     def lost() -> list[str]:
         result = CliRunner().invoke(app, ["audit", "--config", str(file), "--json", "--fail-on", "never"])
         found = json.loads(result.stdout)["findings"]
-        return [f"{finding['subject']}: {finding['message']}" for finding in found if finding["id"] == "patches-drifted"]
+        return [
+            f"{finding['subject']}: {finding['message']}" for finding in found if finding["id"] == "patches-drifted"
+        ]
 
     assert lost() == ["Deployment kube-system/coredns: differs from the declared patch: spec.replicas"]
     run(file)
@@ -195,7 +197,9 @@ def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path
     assert take_over(found, dry_run=True).state == UNCHANGED
     # A changed patch changes the manifest.
     assert (
-        take_over(load_owned_addons(api_server, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True).state
+        take_over(
+            load_owned_addons(api_server, tmp_path, f"{PATCHES.replace('3', '4')}  own: true\n"), dry_run=True
+        ).state
         == DRIFTED
     )
     # A new packaged manifest after an upgrade is reported but not adopted.

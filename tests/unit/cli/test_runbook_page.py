@@ -14,9 +14,17 @@ from hatchling.build import build_wheel
 from typer.testing import CliRunner
 
 from drkit.audit.rules import RULES
-from drkit.audit.runbook_pages import RunbookPage, find_page, load_pages, runbook_directory
+from drkit.audit.runbook_pages import (
+    PLACEHOLDERS,
+    RunbookPage,
+    collect_user_names,
+    fill_page,
+    find_page,
+    load_pages,
+    render_printable_page,
+    runbook_directory,
+)
 from drkit.cli.main import app
-from drkit.cli.runbook_page import PLACEHOLDERS, collect_user_names, fill_page, render_printable_page
 from drkit.common.config import loader
 from tests.html_checks import self_contained
 from tests.unit.builders import point, source

@@ -12,7 +12,7 @@ from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instanc
 from drkit.cluster.volume_claims import find_uncovered_volumes, format_volume
 from drkit.common.errors import SourceFailed
 from drkit.points.descriptor import SourceEntry
-from drkit.points.removed_sources import compare_source_names
+from drkit.points.selection import compare_source_names
 from drkit.postgres.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
 
 if TYPE_CHECKING:
@@ -86,7 +86,9 @@ def test_rows_are_decoded_to_python_values() -> None:
 class FakePsql:
     """An ``Execution`` that writes scripted psql output to a pipe."""
 
-    def __init__(self, answer: Callable[[str], str], *, ends: bool = False, final_error: SourceFailed | None = None) -> None:
+    def __init__(
+        self, answer: Callable[[str], str], *, ends: bool = False, final_error: SourceFailed | None = None
+    ) -> None:
         self._answer, self._ends, self._final_error = answer, ends, final_error
         self._reading, self._writing = os.pipe()
 
@@ -124,7 +126,9 @@ def test_rows_are_read_up_to_the_marker() -> None:
 
 
 def test_psql_exit_fails_the_statement() -> None:
-    running = FakePsql(lambda _: '{"a":1}\n', ends=True, final_error=SourceFailed("psql in a/b: it ended with status 2"))
+    running = FakePsql(
+        lambda _: '{"a":1}\n', ends=True, final_error=SourceFailed("psql in a/b: it ended with status 2")
+    )
     with pytest.raises(StatementFailed, match="status 2") as failed:
         PsqlSession(running, running.abort).execute("select 1")
     assert not failed.value.lost

@@ -9,7 +9,7 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.lab.cnpg.standin import cluster_objects
-from drkit.lab.workload import templates
+from drkit.lab.workload import artifacts
 from tests.contract.api_server import DEPLOYMENTS, memory_api
 from tests.kubernetes_schemas import violations
 from tests.unit.audit.rule_violations import CASES
@@ -48,7 +48,7 @@ def test_invalid_request_fails_the_test_that_sent_it() -> None:
 def test_shipped_manifests_are_valid() -> None:
     """These are the RBAC files, the lab's sample workload and what the stand-in operator creates."""
     texts = [file.read_text() for file in resources.files("drkit.cluster").iterdir() if file.name.endswith(".yaml")]
-    texts += [templates.read_crds(), templates.render_operator(NAMES), templates.render_objects(lab(), NAMES, "token")]
+    texts += [artifacts.read_crds(), artifacts.render_operator(NAMES), artifacts.render_objects(lab(), NAMES, "token")]
     shipped = [obj for text in texts for obj in load_objects(text)]
     shipped += [
         *cluster_objects.build_shared_objects(cluster()).values(),

@@ -14,7 +14,8 @@ import yaml
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
-from drkit.cluster.manifests import list_objects, read_export
+from drkit.cluster.manifests import read_export
+from drkit.cluster.manifests.export import LIST_ATTEMPTS, Spool
 from drkit.cluster.manifests.read_export import extract_export
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
@@ -144,7 +145,7 @@ def test_list_restarts_are_bounded(api: MemoryApi) -> None:
     api.add(SECRETS, {"metadata": {"name": "s", "namespace": "one"}})
     fault = api.fail("continue=500", status=410, times=1000)
     result = export(api)
-    assert fault.seen == list_objects.ATTEMPTS
+    assert fault.seen == LIST_ATTEMPTS
     assert list(result.details["unreadable"]) == ["v1/configmaps"]
     assert [obj["metadata"]["name"] for obj in result.raw] == ["s"]
 
@@ -263,7 +264,7 @@ def test_closing_the_stream_early_stops_the_export(api: MemoryApi) -> None:
 
 
 def test_spool_spills_to_disk_encrypted() -> None:
-    with list_objects.Spool() as buffer:
+    with Spool() as buffer:
         noise = [os.urandom(1024 * 1024) for _ in range(20)]
         records = [buffer.put(item + b"secret text") for item in noise]
         assert [buffer.get(item) for item in records] == [item + b"secret text" for item in noise]

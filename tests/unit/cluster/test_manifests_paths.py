@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Resource
-from drkit.cluster.manifests import list_objects
+from drkit.cluster.manifests import export
 
 KIND = Resource("rbac.authorization.k8s.io", "v1", "clusterroles", "ClusterRole", namespaced=False, verbs=frozenset())
 _names = st.one_of(
@@ -16,7 +16,7 @@ _names = st.one_of(
 
 @given(_names, _names)
 def test_paths_are_safe_and_unique_even_ignoring_case(first: str, second: str) -> None:
-    files = [list_objects.manifest_path(KIND, "", name) for name in (first, second)]
+    files = [export.manifest_path(KIND, "", name) for name in (first, second)]
     assert (files[0].lower() == files[1].lower()) == (first == second)
     for path in files:
         assert path.isascii()
@@ -28,10 +28,7 @@ def test_paths_are_safe_and_unique_even_ignoring_case(first: str, second: str) -
 
 def test_ordinary_names_stay_readable() -> None:
     pods = Resource("", "v1", "pods", "Pod", namespaced=True, verbs=frozenset())
-    assert (
-        list_objects.manifest_path(pods, "kube-system", "a.b-c")
-        == "objects/namespaces/kube-system/core/pods/a.b-c.yaml"
-    )
-    role = list_objects.manifest_path(KIND, "", "system:Node")
+    assert export.manifest_path(pods, "kube-system", "a.b-c") == "objects/namespaces/kube-system/core/pods/a.b-c.yaml"
+    role = export.manifest_path(KIND, "", "system:Node")
     assert role == "objects/cluster/rbac.authorization.k8s.io/clusterroles/system%3a%4eode.yaml"
-    assert list_objects.raw_path(pods) == "raw/core/pods.jsonl"
+    assert export.raw_path(pods) == "raw/core/pods.jsonl"

@@ -14,8 +14,7 @@ from pydantic import TypeAdapter
 
 from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.from_live_cluster import with_patches
-from drkit.cluster.kube.client import connect
-from drkit.cluster.patches.apply import (
+from drkit.cluster.declared_patches import (
     APPLIED,
     CONFLICT,
     DRIFTED,
@@ -28,6 +27,7 @@ from drkit.cluster.patches.apply import (
     revert_warning,
     select_drifted,
 )
+from drkit.cluster.kube.client import connect
 from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
@@ -134,7 +134,8 @@ def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> Non
     assert (applied.state, applied.fields) == (APPLIED, ("spec.replicas",))
     assert live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["replicas"] == 3
     assert (
-        live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"] == "coredns:1"
+        live_object(api_server, DEPLOYMENTS, "coredns")["spec"]["template"]["spec"]["containers"][0]["image"]
+        == "coredns:1"
     )
     assert [result.state for result in (*check_patches(api, declared), *apply_declared_patches(api, declared))] == [
         UNCHANGED,
@@ -146,7 +147,10 @@ def test_drift_is_detected_and_fixed(api_server: MemoryApi, api: HttpApi) -> Non
 def test_patches_applied_by_another_process_need_no_change(api_server: MemoryApi, api: HttpApi) -> None:
     declared = patches(replicas_patch(), {**BUDGET, "create": True})
     check_patches(api, declared)
-    assert [result.state for result in apply_declared_patches(connect(api_server.access), declared)] == [APPLIED, APPLIED]
+    assert [result.state for result in apply_declared_patches(connect(api_server.access), declared)] == [
+        APPLIED,
+        APPLIED,
+    ]
     assert [result.state for result in apply_declared_patches(api, declared)] == [UNCHANGED, UNCHANGED]
 
 

@@ -9,7 +9,7 @@ from drkit.cli.checks.cluster_checks import ApiPermission
 from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.drill import cluster_health
-from drkit.drill.watch.watcher import WATCHED_KINDS, WatchedKind
+from drkit.drill.cluster_watcher import WATCHED_KINDS, WatchedKind
 from tests.contract.api_permissions import covers, required_permission
 from tests.contract.api_server import memory_api
 

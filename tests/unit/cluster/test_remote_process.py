@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.cluster.kube import pod_exec
-from drkit.cluster.nodes import remote_process
-from drkit.cluster.nodes.remote_process import _SEND
+from drkit.cluster.nodes import node
+from drkit.cluster.nodes.node import _SEND
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from tests.lab.waiting import until
@@ -52,7 +52,7 @@ def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
 @pytest.mark.skipif(not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not there")
 @pytest.mark.parametrize("follow", [(), ("-f",)])
 @pytest.mark.parametrize("forks", [1, 2])
-@pytest.mark.parametrize("command", [remote_process.watcher_command, pod_exec.terminate_on_eof])
+@pytest.mark.parametrize("command", [node.watcher_command, pod_exec.terminate_on_eof])
 def test_end_of_input_during_startup_stops_the_program(
     command: Callable[[list[str]], list[str]], forks: int, follow: tuple[str, ...], tmp_path: Path
 ) -> None:
@@ -74,7 +74,7 @@ def test_end_of_input_during_startup_stops_the_program(
 
 def test_timeout_after_the_end_of_the_output_names_the_deadline() -> None:
     child = process.spawn(["sh", "-c", "exec cat >/dev/null"], stdin=subprocess.PIPE)
-    running = remote_process.WatchedProcess(child, "w1", ["cat"], lambda stderr: NodeUnreachable(stderr, ""))
+    running = node.WatchedProcess(child, "w1", ["cat"], lambda stderr: NodeUnreachable(stderr, ""))
     with pytest.raises(process.DeadlineExceeded, match="w1: cat did not end within 1 s"):
         running.collect(1)
     running.close()

@@ -9,8 +9,8 @@ import pytest
 from drkit.cluster import volume_claims
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
-from drkit.restore.objects.workload_dependencies import find_volume_users
-from drkit.restore.volumes.volume_steps import choose_node
+from drkit.restore.objects.suspend_workloads import find_volume_users
+from drkit.restore.workload_data import choose_node
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from drkit.common.errors import PreflightFailed
 from drkit.drill.choose_targets import resolve_scenario
 from drkit.drill.resolved_scenario import Injection, drill_from_json
-from drkit.drill.scenario.model import Scenario
-from drkit.drill.scenario.scenario_files import find_scenarios, load_scenarios
+from drkit.drill.scenario_files import find_scenarios, load_scenarios
+from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import NodeInfo, PodInfo, PostgresInfo
 from tests.unit.drill.sample_clusters import reference, three_servers
 
@@ -241,7 +241,9 @@ def test_isolation_blocks_every_api_address() -> None:
     snapshot = reference()
     server = replace(snapshot.nodes[0], addresses=("10.0.0.2", "198.51.100.7"))
     scenario = _scenario({"fault": "isolate-from-api", "on": {"node": "worker"}})
-    (partitioned,) = resolve_scenario("mine", scenario, replace(snapshot, nodes=(server, *snapshot.nodes[1:]))).injections
+    (partitioned,) = resolve_scenario(
+        "mine", scenario, replace(snapshot, nodes=(server, *snapshot.nodes[1:]))
+    ).injections
     assert partitioned.options == {"servers": ["10.0.0.2:6443", "198.51.100.7:6443"]}
 
 

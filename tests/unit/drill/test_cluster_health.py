@@ -17,7 +17,7 @@ from drkit.common.errors import KubeRefused, ProviderFailed
 from drkit.drill import cluster_health
 from drkit.drill.cluster_health import (
     HEALTH_KINDS,
-    HEALTHY,
+    HEALTHY_PHASE,
     NODE,
     HealthBaseline,
     HealthProblem,
@@ -57,7 +57,7 @@ def workload(ready: int = 2, replicas: int | None = 2, **status: Any) -> Object:
 
 def cluster(**status: Any) -> Object:
     """Return a CloudNativePG cluster, healthy by default."""
-    healthy = {"phase": HEALTHY, "readyInstances": 2, "currentPrimary": "db-1", "targetPrimary": "db-1"}
+    healthy = {"phase": HEALTHY_PHASE, "readyInstances": 2, "currentPrimary": "db-1", "targetPrimary": "db-1"}
     return {"metadata": {"namespace": "p", "name": "db"}, "spec": {"instances": 2}, "status": healthy | status}
 
 
@@ -112,7 +112,11 @@ def test_healthy_object_is_not_reported(kind: str, obj: Object) -> None:
             "StatefulSet a/web has a change that its controller has not observed yet",
         ),
         ("DaemonSet", daemon_set(2, 3), "DaemonSet a/agent has 2 of 3 pods ready"),
-        ("Cluster", cluster(readyInstances=1), f"PostgreSQL cluster p/db is not healthy: {HEALTHY}, 1 of 2 ready"),
+        (
+            "Cluster",
+            cluster(readyInstances=1),
+            f"PostgreSQL cluster p/db is not healthy: {HEALTHY_PHASE}, 1 of 2 ready",
+        ),
         (
             "Cluster",
             cluster(phase="Failing over"),

@@ -9,18 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, UsageError
-from drkit.drill.faults import nftables
 from drkit.drill.faults.api_faults import is_evictable
-from drkit.drill.faults.factory import FACTORIES, create_fault
 from drkit.drill.faults.fault import FaultContext
-from drkit.drill.faults.network_partitions import most_used_server
-from drkit.drill.faults.nftables import split_host_port
+from drkit.drill.faults.network_partitions import (
+    count_packets,
+    match_expressions,
+    most_used_server,
+    render_ruleset,
+    split_host_port,
+    table_name,
+)
+from drkit.drill.faults.process_faults import UpgradeK3s, upgrade_obstacle
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.faults.slow_network import SlowNetwork
-from drkit.drill.faults.upgrade_k3s import UpgradeK3s, upgrade_obstacle
+from drkit.drill.inject_faults import FACTORIES, create_fault
 from drkit.drill.resolved_scenario import Injection
 
 if TYPE_CHECKING:
@@ -29,9 +34,7 @@ if TYPE_CHECKING:
 
 def test_ruleset_drops_both_address_families_but_allows_ssh() -> None:
     peers = ["10.0.0.3", "10.42.1.0/24", "fd00::3"]
-    text = nftables.render_ruleset(
-        "t", nftables.match_expressions("saddr", peers), nftables.match_expressions("daddr", peers), ssh_port=2222
-    )
+    text = render_ruleset("t", match_expressions("saddr", peers), match_expressions("daddr", peers), ssh_port=2222)
     rules = [line.strip() for line in text.splitlines()]
     for direction in ("saddr", "daddr"):
         assert f"ip {direction} {{ 10.0.0.3/32, 10.42.1.0/24 }} counter drop" in rules
@@ -42,7 +45,7 @@ def test_ruleset_drops_both_address_families_but_allows_ssh() -> None:
 
 def test_ruleset_replaces_existing_table() -> None:
     """The table is declared first, so that deleting it cannot fail."""
-    assert nftables.render_ruleset("t", ["ip saddr 10.0.0.1"], []).splitlines()[:2] == [
+    assert render_ruleset("t", ["ip saddr 10.0.0.1"], []).splitlines()[:2] == [
         "table inet t",
         "delete table inet t",
     ]
@@ -52,13 +55,13 @@ def test_ruleset_replaces_existing_table() -> None:
 def test_invalid_address_is_rejected_in_rules(text: str) -> None:
     """Addresses from the cluster are untrusted input."""
     with pytest.raises(ValueError, match="does not appear to be"):
-        nftables.match_expressions("saddr", [text])
+        match_expressions("saddr", [text])
 
 
 def test_packet_counters_are_summed() -> None:
     rule = {"expr": [{"match": {}}, {"counter": {"packets": 3, "bytes": 180}}, {"drop": None}]}
     listed = {"nftables": [{"metainfo": {}}, {"table": {}}, {"rule": rule}, {"rule": rule}]}
-    assert nftables.count_packets(json.dumps(listed).encode()) == 6
+    assert count_packets(json.dumps(listed).encode()) == 6
 
 
 def test_client_is_blocked_from_its_most_used_server() -> None:
@@ -115,7 +118,7 @@ def test_run_id_must_be_safe_in_shells_units_and_tables() -> None:
         with pytest.raises(ValueError, match="invalid run id"):
             FaultContext(run_id, "cluster", {})
     context = FaultContext("20261122T024500Z-worker-down", "cluster", {})
-    assert nftables.table_name(context.name(3)) == "drkit_drill_20261122T024500Z_worker_down_3"
+    assert table_name(context.name(3)) == "drkit_drill_20261122T024500Z_worker_down_3"
 
 
 def test_unknown_fault_kinds_and_nodes_are_refused() -> None:

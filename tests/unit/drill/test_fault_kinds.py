@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from drkit.drill.faults import factory
-from drkit.drill.scenario import fault_kinds
+from drkit.drill import inject_faults, scenario_model
 
 
 def test_scenario_fault_kinds_match_implementations() -> None:
-    assert set(fault_kinds.FAULT_KINDS) == set(factory.FACTORIES)
+    assert set(scenario_model.FAULT_KINDS) == set(inject_faults.FACTORIES)

@@ -61,7 +61,9 @@ def test_newest_verdict_is_returned_per_scenario() -> None:
     _write_verdict("coredns-gone", 3, "lost")
     started = "2026-11-22T04:45:00+00:00"
     latest = history.newest_runs()
-    assert latest["worker-down"] == PastRun("20261122T044500Z-worker-down", "docfast", started, "exceeded", is_valid=True)
+    assert latest["worker-down"] == PastRun(
+        "20261122T044500Z-worker-down", "docfast", started, "exceeded", is_valid=True
+    )
     assert {name: run.outcome for name, run in latest.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
 
 

@@ -367,7 +367,9 @@ def test_interrupted_injection_is_reverted_without_traceback(tmp_path: Path) -> 
 def test_nothing_is_injected_if_any_fault_cannot_be_armed(tmp_path: Path) -> None:
     first = FakeFault()
     with Recorder(tmp_path / "record", 0.0) as recorder:
-        injector = FaultInjector([first, FakeFault(failing_step="arm")], [INJECTION, INJECTION], recorder, no_node_problems)
+        injector = FaultInjector(
+            [first, FakeFault(failing_step="arm")], [INJECTION, INJECTION], recorder, no_node_problems
+        )
         with pytest.raises(PreflightFailed):
             injector.start()
         injector.stop()

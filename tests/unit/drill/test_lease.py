@@ -42,7 +42,11 @@ def api_server() -> Iterator[MemoryApi]:
 def put_foreign_lease(api_server: MemoryApi, **spec: Any) -> Object:
     """Store a Lease that another process holds."""
     manifest: Object = {
-        "metadata": {"namespace": lease.NAMESPACE, "name": lease.NAME, "annotations": {"drkit/operation": "drill other"}},
+        "metadata": {
+            "namespace": lease.NAMESPACE,
+            "name": lease.NAME,
+            "annotations": {"drkit/operation": "drill other"},
+        },
         "spec": {
             "holderIdentity": "other",
             "leaseDurationSeconds": 1,
@@ -136,7 +140,10 @@ def test_stale_lease_is_taken_over_regardless_of_its_timestamp(api_server: Memor
     started = time.monotonic()
     with acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK) as held_lease:
         assert time.monotonic() - started >= 1.0
-        assert (lease_spec(api_server)["holderIdentity"], lease_spec(api_server)["leaseTransitions"]) == (held_lease.identity, 5)
+        assert (lease_spec(api_server)["holderIdentity"], lease_spec(api_server)["leaseTransitions"]) == (
+            held_lease.identity,
+            5,
+        )
 
 
 def test_holder_with_wrong_clock_keeps_lease(api_server: MemoryApi) -> None:
@@ -151,7 +158,10 @@ def test_holder_with_wrong_clock_keeps_lease(api_server: MemoryApi) -> None:
 
     with ThreadPoolExecutor() as pool:
         renewing = pool.submit(renew)
-        with pytest.raises(ClusterBusy), acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK):
+        with (
+            pytest.raises(ClusterBusy),
+            acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=QUICK),
+        ):
             raise AssertionError
         stop.set()
         renewing.result()

@@ -17,8 +17,7 @@ from typer.testing import CliRunner
 import drkit
 from drkit.cli.main import app
 from drkit.common.state import write_durably
-from drkit.drill import history
-from drkit.drill.scenario import scenario_files
+from drkit.drill import history, scenario_files
 
 CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: reset, on: {node: worker}}]\n"
 
@@ -91,7 +90,7 @@ def test_wheel_includes_scenarios(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path / "site")
     listing = (
-        "from drkit.drill.scenario.scenario_files import bundled_dir, find_scenarios, load_scenarios\n"
+        "from drkit.drill.scenario_files import bundled_dir, find_scenarios, load_scenarios\n"
         "print(bundled_dir(), *(file.name for file, _ in load_scenarios(find_scenarios(None))))"
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}

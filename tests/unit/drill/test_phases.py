@@ -12,7 +12,7 @@ import pytest
 from drkit.common import process
 from drkit.common.errors import Interrupted, SourceFailed
 from drkit.common.progress import PlainReporter
-from drkit.drill.judge import record_file
+from drkit.drill.judge import judge
 from drkit.drill.phases import DrillComponents, run_phases
 from drkit.drill.record import (
     AFTER,
@@ -147,12 +147,14 @@ def test_drill_records_all_phases_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("failing_step", ["no-op", ""])
-def test_ineffective_fault_invalidates_drill(tmp_path: Path, failing_step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ineffective_fault_invalidates_drill(
+    tmp_path: Path, failing_step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if failing_step:
         monkeypatch.setattr("drkit.drill.inject_faults.CONFIRM_SECONDS", 0.5)
     path = tmp_path / "record"
     run_and_read(path, FakeCluster(FakeFault(failing_step=failing_step)))
-    verdict = record_file.judge_file(path)
+    verdict = judge.judge_file(path)
     assert verdict.exit_code == 22, "the control probe sent no requests either"
     assert any("switch of w1 was not confirmed" in reason for reason in verdict.reasons) == bool(failing_step)
 

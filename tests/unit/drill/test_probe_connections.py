@@ -13,7 +13,7 @@ import pytest
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.common.errors import PreflightFailed
 from drkit.drill.measurement import ProbeContext, connect_probes
-from drkit.drill.probe_database import scram_verifier
+from drkit.drill.probes.probe_database import scram_verifier
 from drkit.drill.probes.prober import TunnelPool
 from drkit.drill.probes.prober_config import (
     ControlRequest,

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from drkit.cluster.kube.client import connect
+from drkit.drill import measurement
 from drkit.drill.cluster_health import POD, SERVICE
 from drkit.drill.resolved_scenario import Probe
-from drkit.drill.safety import reachability
 from tests.contract.api_server import memory_api, resource
 from tests.unit.drill.sample_clusters import reference
 
@@ -79,7 +79,7 @@ def reachability_errors(kind: str, options: dict[str, str], turns: str, *policie
         thread = threading.Thread(target=backend.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         nodes = [cast("Node", FakeNode(backend))]
-        errors = reachability.unreachable_services(connect(api.access), OBJECTS, reference(), [probe], nodes, ())
+        errors = measurement.unreachable_services(connect(api.access), OBJECTS, reference(), [probe], nodes, ())
         backend.shutdown()
         thread.join()
     return " ".join(errors)
@@ -96,8 +96,8 @@ def policy(name: str, selector: dict[str, Any], *types: str) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def counted_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the check time out after a number of attempts, however long they take."""
-    monkeypatch.setattr(reachability, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
-    monkeypatch.setattr(reachability, "_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(measurement, "time", SimpleNamespace(monotonic=count(step=0.25).__next__))
+    monkeypatch.setattr(measurement, "_PAUSE_SECONDS", 0.01)
 
 
 def test_reachable_services_report_no_error() -> None:

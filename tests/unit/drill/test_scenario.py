@@ -15,23 +15,25 @@ from jsonschema import Draft202012Validator
 from ruamel.yaml import YAML
 
 from drkit.common.errors import ConfigurationError, UsageError
+from drkit.drill import scenario_files
 from drkit.drill.resolved_scenario import EXPECTATIONS, INVARIANTS, PROBE_KINDS
-from drkit.drill.scenario import scenario_files
-from drkit.drill.scenario.fault_kinds import (
-    FAULT_KINDS,
-    KillProcessOptions,
-    SlowNetworkOptions,
-    parse_bytes,
-    parse_seconds,
-)
-from drkit.drill.scenario.model import FAULTS, Scenario, SqlWriteProbeSpec
-from drkit.drill.scenario.scenario_files import (
+from drkit.drill.scenario_files import (
     bundled_dir,
     find_scenario,
     find_scenarios,
     load_scenario,
     load_scenarios,
     load_suite,
+)
+from drkit.drill.scenario_model import (
+    FAULT_KINDS,
+    FAULTS,
+    KillProcessOptions,
+    Scenario,
+    SlowNetworkOptions,
+    SqlWriteProbeSpec,
+    parse_bytes,
+    parse_seconds,
 )
 
 PROBES = "title: t\nprobes:\n  - {kind: sql-write, window: 15s}\n"
@@ -123,7 +125,9 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
         (MINIMAL + "title: u\n", "5:1: title", "duplicated key"),
     ],
 )
-def test_error_is_reported_with_line_and_column(tmp_path: Path, text: str, position: str, expected_message: str) -> None:
+def test_error_is_reported_with_line_and_column(
+    tmp_path: Path, text: str, position: str, expected_message: str
+) -> None:
     message = _load_error(tmp_path, text)
     assert message.startswith(f"mine.yaml:{position}")
     assert expected_message in message
@@ -246,7 +250,10 @@ def test_custom_scenarios_extend_and_override_shipped_ones(tmp_path: Path) -> No
     for name in ("worker-down", "mine", ".hidden"):
         _write(custom_directory, MINIMAL + "suite: [own]\n", f"{name}.yaml")
     by_name = {entry.name: entry for entry in find_scenarios(tmp_path / "drkit.yaml")}
-    assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (custom_directory / "worker-down.yaml", True)
+    assert (by_name["worker-down"].file, by_name["worker-down"].replaces) == (
+        custom_directory / "worker-down.yaml",
+        True,
+    )
     assert (by_name["mine"].file, by_name["mine"].replaces) == (custom_directory / "mine.yaml", False)
     assert by_name["control-plane-down"].file == bundled_dir() / "control-plane-down.yaml"
     assert ".hidden" not in by_name

@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.drill.snapshot import NodeInfo, PodInfo, PoolerInfo, PostgresInfo, ServiceInfo, from_objects
+from drkit.drill.snapshot import NodeInfo, PodInfo, PoolerInfo, PostgresInfo, ServiceInfo, snapshot_from_objects
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 
@@ -39,7 +39,7 @@ def test_nodes_have_roles_status_and_internal_address_first() -> None:
     worker = _node("w1", "10.0.0.3", unschedulable=True, podCIDR="10.42.1.0/24")
     worker["status"]["conditions"] = [{"type": "Ready", "status": "Unknown"}]
     server = _node("mgr", "10.0.0.2", "control-plane", "etcd", podCIDRs=["10.42.0.0/24"])
-    snapshot = from_objects([worker, server], [])
+    snapshot = snapshot_from_objects([worker, server], [])
     assert snapshot.nodes == (
         NodeInfo("mgr", ("control-plane", "etcd"), ("10.0.0.2", "198.51.100.7"), pod_ranges=("10.42.0.0/24",)),
         NodeInfo("w1", (), ("10.0.0.3", "198.51.100.7"), ready=False, schedulable=False, pod_ranges=("10.42.1.0/24",)),
@@ -70,7 +70,7 @@ def test_postgres_instances_exclude_pooler_job_and_terminating_pods() -> None:
         "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 5432}]},
     }
     headless = {"metadata": {"namespace": "postgres", "name": "headless"}, "spec": {"clusterIP": "None"}}
-    snapshot = from_objects([], pods, [cluster], [pooler], [service, headless])
+    snapshot = snapshot_from_objects([], pods, [cluster], [pooler], [service, headless])
     expected = PostgresInfo("postgres", "main-db", "main-db-1", ("main-db-1", "main-db-2"))
     assert snapshot.postgres == (expected,)
     assert snapshot.poolers == (PoolerInfo("postgres", "main-db-pooler", "main-db", "rw"),)
@@ -82,7 +82,7 @@ def test_postgres_instances_exclude_pooler_job_and_terminating_pods() -> None:
 def test_cluster_in_failover_has_no_primary() -> None:
     status = {"currentPrimary": "main-db-1", "targetPrimary": "pending"}
     cluster = {"metadata": {"namespace": "postgres", "name": "main-db"}, "status": status}
-    assert from_objects([], [], [cluster]).postgres[0].primary == ""
+    assert snapshot_from_objects([], [], [cluster]).postgres[0].primary == ""
 
 
 def test_api_addresses_come_from_endpoint_slices() -> None:
@@ -98,7 +98,7 @@ def test_api_addresses_come_from_endpoint_slices() -> None:
             "endpoints": [{"addresses": ["10.42.0.3"]}],
         },
     ]
-    assert from_objects([], [], endpoint_slices=slices).api == ("10.0.0.3:7443", "[fd00::2]:7443")
+    assert snapshot_from_objects([], [], endpoint_slices=slices).api == ("10.0.0.3:7443", "[fd00::2]:7443")
 
 
 _JSON: st.SearchStrategy[Any] = st.recursive(
@@ -120,7 +120,7 @@ _JSON: st.SearchStrategy[Any] = st.recursive(
 @given(st.dictionaries(st.sampled_from(["metadata", "spec", "status", "ports", "endpoints"]), _JSON))
 def test_malformed_objects_are_tolerated(malformed: dict[str, Any]) -> None:
     objects = [malformed]
-    from_objects(objects, objects, objects, objects, objects, objects)
+    snapshot_from_objects(objects, objects, objects, objects, objects, objects)
 
 
 def test_ports_come_from_the_arguments_of_k3s() -> None:
@@ -130,5 +130,5 @@ def test_ports_come_from_the_arguments_of_k3s() -> None:
         "annotations": {"k3s.io/node-args": '["server","--https-listen-port","7443","--lb-server-port","7444"]'},
     }
     node = {"metadata": metadata, "status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.2"}]}}
-    cluster = from_objects(nodes=[node], pods=[])
+    cluster = snapshot_from_objects(nodes=[node], pods=[])
     assert (cluster.api, cluster.nodes[0].client_port) == (("10.0.0.2:7443",), 7444)

@@ -12,12 +12,11 @@ from ruamel.yaml import YAML
 
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed
-from drkit.lab import container_files, dnsmasq, docker_engine, haproxy_config
-from drkit.lab.container_files import LabCredentials, initial_files
+from drkit.lab import docker_engine, generated_files, routing_config
+from drkit.lab.generated_files import LabCredentials, LabFiles, initial_files, render_drkit_yaml
 from drkit.lab.image_recipes import POSTGRES, ContextFile, ImageLayer, ImageRecipe, read_recipe
 from drkit.lab.lab_status import describe_lab
 from drkit.lab.lifecycle import parse_heartbeats, parse_start_time
-from drkit.lab.local_files import LabFiles, render_drkit_yaml
 from drkit.lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
 from drkit.lab.topology import ContainerRole, LabDatastore, LabSpec, plan_topology
 
@@ -37,7 +36,7 @@ def make_lab(servers: int = 1, agents: int = 2, datastore: LabDatastore = LabDat
 def node_config(lab: LabTopology, member: str) -> dict[str, Any]:
     node = next(node for node in lab.nodes if node.member == member)
     found: dict[str, Any] = YAML(typ="safe").load(
-        container_files.render_k3s_config(container_files.k3s_settings(lab, node, "t", "p"))
+        generated_files.render_k3s_config(generated_files.k3s_settings(lab, node, "t", "p"))
     )
     return found
 
@@ -72,7 +71,7 @@ def test_postgres_servers_share_the_endpoint_and_do_not_join() -> None:
 
 def test_kubeconfig_gets_the_server_address() -> None:
     assert (
-        container_files.external_kubeconfig("server: https://127.0.0.1:6443\n", make_lab())
+        generated_files.external_kubeconfig("server: https://127.0.0.1:6443\n", make_lab())
         == "server: https://10.211.0.11:6443\n"
     )
 
@@ -127,8 +126,8 @@ def test_accounts_differ_in_home_and_quota() -> None:
 
 def test_health_checks_behave_like_hetzners() -> None:
     """A target needs as many successes to return as failures to be removed."""
-    text = haproxy_config.render_config(
-        [haproxy_config.HaproxyService(443, 8443, haproxy_config.HaproxyCheck(15, 10, 3))], {"b": "10.0.0.2"}
+    text = routing_config.render_haproxy_config(
+        [routing_config.HaproxyService(443, 8443, routing_config.HaproxyCheck(15, 10, 3))], {"b": "10.0.0.2"}
     )
     assert "default-server check inter 15s fall 3 rise 3" in text
     assert "timeout check 10s" in text
@@ -140,11 +139,11 @@ def test_health_checks_behave_like_hetzners() -> None:
 def test_health_check_that_hetzner_would_reject_is_rejected(interval: int, timeout: int, retries: int) -> None:
     """A rehearsal with such timings would promise too much."""
     with pytest.raises(ValueError, match=r"\d"):
-        haproxy_config.HaproxyCheck(interval, timeout, retries)
+        routing_config.HaproxyCheck(interval, timeout, retries)
 
 
 def test_every_container_has_a_dns_name() -> None:
-    lines = dnsmasq.render_member_hosts(make_lab()).splitlines()
+    lines = routing_config.render_member_hosts(make_lab()).splitlines()
     assert "10.211.0.3 box.lab.test" in lines
     assert "10.211.0.102 agent-2.lab.test" in lines
     assert len(lines) == len(make_lab().containers)
@@ -153,8 +152,8 @@ def test_every_container_has_a_dns_name() -> None:
 def test_token_is_readable_only_by_root() -> None:
     lab = make_lab()
     placed = {file.path: file for file in initial_files(lab, lab.first(ContainerRole.SERVER), ACCESS)}
-    assert placed[container_files.K3S_CONFIG].mode == 0o600
-    assert "the-token" in placed[container_files.K3S_CONFIG].content
+    assert placed[generated_files.K3S_CONFIG].mode == 0o600
+    assert "the-token" in placed[generated_files.K3S_CONFIG].content
     assert placed["/var/lib/lab/authorized_keys"].content == "ssh-ed25519 NODE\n"
 
 

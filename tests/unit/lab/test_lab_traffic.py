@@ -9,31 +9,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import DrkitError
-from drkit.lab import dnsmasq, haproxy_config
+from drkit.lab import routing_config
 from drkit.lab.hetzner_api.container_backend import parse_host_key
 from drkit.providers import first_boot
 
 addresses = st.ip_addresses(v=4).map(str)
 hosts = st.from_regex(r"[a-z][a-z0-9-]{0,20}[a-z0-9]", fullmatch=True)
 targets = st.dictionaries(hosts, addresses, max_size=5)
-checks = st.builds(haproxy_config.HaproxyCheck, st.integers(3, 60), st.integers(1, 3), st.integers(1, 5))
+checks = st.builds(routing_config.HaproxyCheck, st.integers(3, 60), st.integers(1, 3), st.integers(1, 5))
 ports = st.integers(1, 65535)
 services = st.lists(
-    st.builds(haproxy_config.HaproxyService, ports, ports, checks, st.booleans(), st.just(0) | ports), max_size=3
+    st.builds(routing_config.HaproxyService, ports, ports, checks, st.booleans(), st.just(0) | ports), max_size=3
 )
 
 
 @given(services, targets, st.dictionaries(hosts, targets, max_size=2))
 def test_load_balancer_configuration_round_trips(
-    forwarded: list[haproxy_config.HaproxyService], current_targets: dict[str, str], before: dict[str, dict[str, str]]
+    forwarded: list[routing_config.HaproxyService], current_targets: dict[str, str], before: dict[str, dict[str, str]]
 ) -> None:
-    text = haproxy_config.render_config(forwarded, current_targets, before)
-    assert haproxy_config.parse_config(text) == haproxy_config.HaproxyState(tuple(forwarded), current_targets, before)
+    text = routing_config.render_haproxy_config(forwarded, current_targets, before)
+    assert routing_config.parse_haproxy_config(text) == routing_config.HaproxyState(
+        tuple(forwarded), current_targets, before
+    )
 
 
 def test_proxy_protocol_and_check_port_are_configured() -> None:
-    text = haproxy_config.render_config(
-        [haproxy_config.HaproxyService(443, 8443, proxy=True, check_port=9000)], {"a": "192.0.2.1"}
+    text = routing_config.render_haproxy_config(
+        [routing_config.HaproxyService(443, 8443, proxy=True, check_port=9000)], {"a": "192.0.2.1"}
     )
     line = next(line for line in text.splitlines() if "default-server" in line)
     assert line.endswith(" port 9000 send-proxy-v2")
@@ -41,7 +43,7 @@ def test_proxy_protocol_and_check_port_are_configured() -> None:
 
 def test_foreign_configuration_is_rejected() -> None:
     with pytest.raises(DrkitError) as caught:
-        haproxy_config.parse_config("global\n  maxconn 1\n")
+        routing_config.parse_haproxy_config("global\n  maxconn 1\n")
     assert "drkit lab down" in caught.value.hint
 
 
@@ -55,23 +57,23 @@ port-80,c,UP 1/3,L4CON
 port-443,a,UP,INI
 port-80,BACKEND,UP,
 """
-    assert haproxy_config.parse_health(statistics) == {("a", 80): True, ("b", 80): False, ("c", 80): True}
+    assert routing_config.parse_health(statistics) == {("a", 80): True, ("b", 80): False, ("c", 80): True}
 
 
 @given(st.dictionaries(hosts, st.lists(addresses, min_size=1, max_size=3), max_size=4))
 def test_hosts_file_round_trips(records: dict[str, list[str]]) -> None:
-    expected = dnsmasq.LabDnsState(records, dict.fromkeys(records, 60), {"restore": dict.fromkeys(records)})
-    text = dnsmasq.render_records(expected)
-    assert dnsmasq.parse_records(text) == expected
+    expected = routing_config.LabDnsState(records, dict.fromkeys(records, 60), {"restore": dict.fromkeys(records)})
+    text = routing_config.render_records(expected)
+    assert routing_config.parse_records(text) == expected
     assert [line for line in text.splitlines() if line[0] != "#"] == [
         f"{address} {name}" for name, values in records.items() for address in values
     ]
 
 
 def test_empty_hosts_file_is_accepted_and_invalid_address_rejected() -> None:
-    assert dnsmasq.parse_records("") == dnsmasq.LabDnsState()
+    assert routing_config.parse_records("") == routing_config.LabDnsState()
     with pytest.raises(ValueError, match="no-address"):
-        dnsmasq.render_records(dnsmasq.LabDnsState({"a": ["no-address"]}))
+        routing_config.render_records(routing_config.LabDnsState({"a": ["no-address"]}))
 
 
 def test_host_key_is_extracted_from_user_data() -> None:

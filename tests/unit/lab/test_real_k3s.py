@@ -60,7 +60,9 @@ def test_digest_depends_on_binary_and_images(tmp_path: Path) -> None:
     assert files_digest(first, standin_build.UNITS) != files_digest(other, standin_build.UNITS)
 
 
-@pytest.mark.parametrize("output", ["", "bash: k3s: not found", "exec format error", "coreutils 9.1", "k3s version dev"])
+@pytest.mark.parametrize(
+    "output", ["", "bash: k3s: not found", "exec format error", "coreutils 9.1", "k3s version dev"]
+)
 def test_version_output_of_other_programs_is_rejected(output: str) -> None:
     assert parse_version_line(output) is None
 

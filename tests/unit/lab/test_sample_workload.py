@@ -13,15 +13,15 @@ from drkit.common.errors import PreflightFailed
 from drkit.lab import releases
 from drkit.lab.image_recipes import POSTGRES
 from drkit.lab.topology import LabSpec, LabTopology, plan_topology
-from drkit.lab.workload import deploy, pod_images, templates
-from drkit.lab.workload.ingress import main
+from drkit.lab.workload import artifacts, deploy
+from drkit.lab.workload.ingress_controller import build_routes, render_config, tls_secrets
 
 NOW = datetime(2026, 11, 22, 3, tzinfo=UTC)
 NAMES = {
     POSTGRES: "lab/postgresql:17-a",
-    pod_images.CNPG: "lab/cnpg-stand-in:b",
-    pod_images.INGRESS: "lab/ingress-stand-in:c",
-    pod_images.APP: "lab/docfast:d",
+    artifacts.CNPG: "lab/cnpg-stand-in:b",
+    artifacts.INGRESS: "lab/ingress-stand-in:c",
+    artifacts.APP: "lab/docfast:d",
 }
 
 
@@ -34,7 +34,7 @@ def load_objects(text: str) -> list[dict[str, Any]]:
 
 
 def test_every_placeholder_is_filled() -> None:
-    texts = [templates.read_crds(), templates.render_operator(NAMES), templates.render_objects(lab(), NAMES, "token")]
+    texts = [artifacts.read_crds(), artifacts.render_operator(NAMES), artifacts.render_objects(lab(), NAMES, "token")]
     for text in texts:
         assert load_objects(text)
         assert not [line for line in text.splitlines() if "@" in line.replace("@main-db-pooler", "")]
@@ -42,7 +42,7 @@ def test_every_placeholder_is_filled() -> None:
 
 def test_workload_matches_the_reference_cluster() -> None:
     found = {
-        (obj["kind"], obj["metadata"]["name"]): obj for obj in load_objects(templates.render_objects(lab(), NAMES, "t"))
+        (obj["kind"], obj["metadata"]["name"]): obj for obj in load_objects(artifacts.render_objects(lab(), NAMES, "t"))
     }
     assert found["Cluster", "main-db"]["spec"]["instances"] == 2
     assert found["Pooler", "main-db-pooler"]["spec"]["pgbouncer"]["poolMode"] == "transaction"
@@ -53,13 +53,13 @@ def test_workload_matches_the_reference_cluster() -> None:
 
 
 def test_password_is_stable_and_differs_between_labs() -> None:
-    assert templates.derive_password("a") == templates.derive_password("a") != templates.derive_password("b")
+    assert artifacts.derive_password("a") == artifacts.derive_password("a") != artifacts.derive_password("b")
 
 
 @pytest.mark.parametrize(("servers", "agents", "workers"), [(1, 2, 2), (3, 0, 3), (1, 1, 2), (1, 0, 1)])
 def test_servers_run_pods_if_there_are_fewer_than_two_agents(servers: int, agents: int, workers: int) -> None:
-    assert len(templates.worker_nodes(lab(servers, agents))) == workers
-    assert templates.has_enough_nodes(lab(servers, agents)) is (workers > 1)
+    assert len(artifacts.worker_nodes(lab(servers, agents))) == workers
+    assert artifacts.has_enough_nodes(lab(servers, agents)) is (workers > 1)
 
 
 def test_missing_objects_are_reported() -> None:
@@ -102,13 +102,13 @@ def test_longest_path_is_tried_first() -> None:
         "spec": {"rules": [{"host": "A.test", "http": {"paths": paths}}], "tls": [{"secretName": "c"}]},
     }
     service = {"spec": {"clusterIP": "10.43.0.9", "ports": [{"name": "http", "port": 80}, {"port": 81}]}}
-    routes = main.build_routes([ingress], {("n", "web"): service})
+    routes = build_routes([ingress], {("n", "web"): service})
     assert [route.address for route in routes] == ["10.43.0.9:81", "10.43.0.9:80"]
-    assert main.tls_secrets([ingress]) == [("n", "c")]
-    text = main.render_config(routes, tls=False)
+    assert tls_secrets([ingress]) == [("n", "c")]
+    text = render_config(routes, tls=False)
     assert "use_backend route-0 if { req.hdr(host),field(1,:),lower -m str a.test } { path /api }" in text
     assert ":443" not in text
-    assert "bind :443 ssl crt" in main.render_config(routes, tls=True)
+    assert "bind :443 ssl crt" in render_config(routes, tls=True)
 
 
 def test_real_operator_requires_both_manifest_and_image(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,8 +17,7 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
-from drkit.monitor.metric_export import LABELS
-from drkit.monitor.metric_samples import FAMILIES
+from drkit.monitor.prometheus import FAMILIES, LABELS
 from tests.prometheus import program
 from tests.runbooks import ALERTS, SECTIONS, Page, index, pages
 from tests.unit.test_runbook_structure import parse
@@ -156,5 +155,7 @@ def test_dashboard_is_importable_and_panels_do_not_overlap() -> None:
         position["x"] >= 0 and position["x"] + position["w"] <= 24 and position["h"] > 0 for position in positions
     )
     for first, second in combinations(positions, 2):
-        disjoint = [first[at] + first[size] <= second[at] or second[at] + second[size] <= first[at] for at, size in ("xw", "yh")]
+        disjoint = [
+            first[at] + first[size] <= second[at] or second[at] + second[size] <= first[at] for at, size in ("xw", "yh")
+        ]
         assert any(disjoint), (first, second)

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
-from drkit.backup.continuous.maintenance import ContinuousStatus
+from drkit.backup.wal_maintenance import ContinuousStatus
 from drkit.cli.main import app
 from drkit.common.config.job_sections import MetricsScope
-from drkit.common.errors import NotDelivered, UsageError
-from drkit.monitor import metric_export
-from drkit.monitor.metric_samples import CARDINALITY_LIMITS, FAMILIES, build_samples
-from drkit.monitor.status.assess import StatusAssessment, assess_status
-from drkit.monitor.status.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.common.errors import DeliveryFailed, UsageError
+from drkit.monitor import prometheus
+from drkit.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
+from drkit.monitor.status_assessment import StatusAssessment, assess_status
+from drkit.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
 from tests.http_sink import Sink, sink
 from tests.prometheus import program
 from tests.unit.builders import NOON, failed, point, source
@@ -81,7 +81,7 @@ def metric_key(name: str, **labels: str) -> tuple[str, tuple[tuple[str, str], ..
 
 
 def test_status_is_exported_as_metrics() -> None:
-    metrics = parse_metrics(metric_export.render_metrics(sample_status()))
+    metrics = parse_metrics(prometheus.render_metrics(sample_status()))
     billing = {"source": "database/billing", "kind": "database", "vault": "databases"}
     other = {**billing, "source": "database/other"}
     expected = {
@@ -135,14 +135,14 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
         setups.append(setup)
         return sample_status(), None
 
-    monkeypatch.setattr("drkit.cli.metrics.read_cluster_status", fake_status)
+    monkeypatch.setattr("drkit.cli.status.read_cluster_status", fake_status)
     assert "drkit_standing" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
     assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
 
 
 def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
     metrics = parse_metrics(
-        metric_export.render_metrics(
+        prometheus.render_metrics(
             assess_status(make_facts(vaults=(VaultFacts("databases", reachable=False, error="down"),)))
         )
     )
@@ -157,18 +157,18 @@ def test_cardinality_is_bounded() -> None:
     many = [source(f"database/{number:05}") for number in range(count)]
     long = ["database/" + "x" * 500 + str(number) for number in range(2)]
     metrics = parse_metrics(
-        metric_export.render_metrics(assess_status(make_facts(point(NOON, [*many, *(source(name) for name in long)]))))
+        prometheus.render_metrics(assess_status(make_facts(point(NOON, [*many, *(source(name) for name in long)]))))
     )
     exported = [key for key in metrics if key[0] == "drkit_source_copies"]
     assert len(exported) == CARDINALITY_LIMITS["sources"]
     assert metrics[metric_key("drkit_left_out", what="sources")] == 7 + 2 + 1  # the configured one, which has no backup
-    parse_metrics(metric_export.render_metrics(assess_status(make_facts(point(NOON, [source(name) for name in long])))))
+    parse_metrics(prometheus.render_metrics(assess_status(make_facts(point(NOON, [source(name) for name in long])))))
 
 
 @given(st.text(min_size=1, max_size=30))
 def test_any_name_is_escaped_as_a_label(name: str) -> None:
     for database in (name, EVIL):
-        text = metric_export.render_metrics(
+        text = prometheus.render_metrics(
             assess_status(make_facts(point(NOON, [source(f"database/{database}")]), names=()))
         )
         assert len([key for key in parse_metrics(text) if key[0] == "drkit_source_copies"]) == 1
@@ -177,7 +177,7 @@ def test_any_name_is_escaped_as_a_label(name: str) -> None:
 
 def test_metrics_pass_promtool() -> None:
     argv = [program("promtool"), "check", "metrics"]
-    text = metric_export.render_metrics(sample_status())
+    text = prometheus.render_metrics(sample_status())
     linted = subprocess.run(argv, input=text, capture_output=True, text=True, timeout=60, check=False)
     assert (linted.returncode, linted.stdout + linted.stderr) == (0, "")
 
@@ -186,16 +186,16 @@ def test_text_file_is_replaced_atomically_and_world_readable(tmp_path: Path) -> 
     """node_exporter runs as another user."""
     file = tmp_path / "drkit.prom"
     for _ in range(2):
-        metric_export.write_textfile(sample_status(), file)
+        prometheus.write_textfile(sample_status(), file)
     assert stat.S_IMODE(file.stat().st_mode) == 0o644
-    assert parse_metrics(file.read_text()) == parse_metrics(metric_export.render_metrics(sample_status()))
+    assert parse_metrics(file.read_text()) == parse_metrics(prometheus.render_metrics(sample_status()))
     assert list(tmp_path.iterdir()) == [file]
     for wrong in (tmp_path / "drkit.txt", tmp_path / "nowhere" / "drkit.prom"):
         with pytest.raises(UsageError):
-            metric_export.write_textfile(sample_status(), wrong)
+            prometheus.write_textfile(sample_status(), wrong)
     (tmp_path / "taken.prom").mkdir()
-    with pytest.raises(NotDelivered, match="cannot be written"):
-        metric_export.write_textfile(sample_status(), tmp_path / "taken.prom")
+    with pytest.raises(DeliveryFailed, match="cannot be written"):
+        prometheus.write_textfile(sample_status(), tmp_path / "taken.prom")
 
 
 @pytest.fixture
@@ -206,15 +206,15 @@ def gateway() -> Iterator[Sink]:
 
 def test_push_replaces_the_cluster_group(gateway: Sink) -> None:
     """Otherwise a removed source would stay in the Pushgateway forever."""
-    metric_export.push_metrics(sample_status(), f"http://{gateway.address}")
+    prometheus.push_metrics(sample_status(), f"http://{gateway.address}")
     [pushed] = gateway.sent
     assert (pushed.method, pushed.path) == ("PUT", "/metrics/job/drkit/cluster/docfast")
-    assert parse_metrics(pushed.body) == parse_metrics(metric_export.render_metrics(sample_status()))
+    assert parse_metrics(pushed.body) == parse_metrics(prometheus.render_metrics(sample_status()))
 
 
 def test_pod_replaces_only_its_job_and_vault_groups(gateway: Sink) -> None:
     part = MetricsScope(name="databases-postgres", vaults=["databases"])
-    metric_export.push_metrics(sample_status(), f"http://{gateway.address}", part)
+    prometheus.push_metrics(sample_status(), f"http://{gateway.address}", part)
     cluster = "/metrics/job/drkit/cluster/docfast"
     pushed = {request.path.removeprefix(cluster): parse_metrics(request.body) for request in gateway.sent}
     assert pushed.keys() == {"/part/databases-postgres", "/vault/databases"}
@@ -234,19 +234,19 @@ def test_pod_replaces_only_its_job_and_vault_groups(gateway: Sink) -> None:
 
 def test_failed_push_or_invalid_gateway_url_is_an_error(gateway: Sink) -> None:
     gateway.status = 400
-    with pytest.raises(NotDelivered, match="400"):
-        metric_export.push_metrics(sample_status(), f"http://{gateway.address}")
-    with pytest.raises(NotDelivered):
-        metric_export.push_metrics(sample_status(), "http://127.0.0.1:1")
+    with pytest.raises(DeliveryFailed, match="400"):
+        prometheus.push_metrics(sample_status(), f"http://{gateway.address}")
+    with pytest.raises(DeliveryFailed):
+        prometheus.push_metrics(sample_status(), "http://127.0.0.1:1")
     for wrong in ("http://user:secret@127.0.0.1", "file:///etc", "127.0.0.1:9091"):
         with pytest.raises(UsageError) as refused:
-            metric_export.push_metrics(sample_status(), wrong)
+            prometheus.push_metrics(sample_status(), wrong)
         assert "secret" not in refused.value.message
 
 
 def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:
     now = sample_status()
-    with metric_export.serve_metrics(lambda: now, "127.0.0.1", 0) as port:
+    with prometheus.serve_metrics(lambda: now, "127.0.0.1", 0) as port:
         address = f"http://127.0.0.1:{port}/metrics"
         first = urllib3.request("GET", address, retries=False)
         now = replace(now, verdict="would be lost")
@@ -257,5 +257,5 @@ def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:
     key = metric_key("drkit_standing", verdict="would be lost")
     assert [parse_metrics(response.data.decode())[key] for response in (first, second)] == [0.0, 1.0]
     assert open_metrics.data.decode().endswith("# EOF\n")
-    with pytest.raises(UsageError), metric_export.serve_metrics(lambda: now, "192.0.2.1", 0):
+    with pytest.raises(UsageError), prometheus.serve_metrics(lambda: now, "192.0.2.1", 0):
         pass

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from drkit.common import redaction, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
-from drkit.common.errors import ConfigurationError, NotDelivered
-from drkit.monitor.notify.alerts import (
+from drkit.common.errors import ConfigurationError, DeliveryFailed
+from drkit.monitor.alerts import (
     Alert,
     NotificationKind,
     SentAlert,
@@ -24,10 +24,10 @@ from drkit.monitor.notify.alerts import (
     record_sent,
     select_changes,
 )
-from drkit.monitor.notify.job_events import JobChange, JobEvent, JobHealth, JobOutcome
-from drkit.monitor.notify.notifier import Notifier, PingClient
-from drkit.monitor.status.assess import assess_status
-from drkit.monitor.status.status_facts import JobFacts, VaultFacts
+from drkit.monitor.job_events import JobChange, JobEvent, JobHealth, JobOutcome
+from drkit.monitor.notifier import Notifier, PingClient
+from drkit.monitor.status_assessment import assess_status
+from drkit.monitor.status_facts import JobFacts, VaultFacts
 from tests.http_sink import Sink, sink
 from tests.unit.builders import NOON, point
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
@@ -96,7 +96,7 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
 
 @pytest.fixture(autouse=True)
 def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.monitor.notify.notifier._PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.monitor.notifier._PAUSE_SECONDS", 0.0)
 
 
 @pytest.fixture
@@ -222,7 +222,7 @@ def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink
 def test_message_is_queued_while_another_sender_holds_the_lock(
     server: Sink, harness: NotifierHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.monitor.notify.notifier._LOCK_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.monitor.notifier._LOCK_WAIT_SECONDS", 0.0)
     with state.exclusive_lock("notify-docfast", "the test", 0.0, lambda _: AssertionError(), lambda _: None):
         for job in ("prune", "verify"):
             harness.new_notifier()(event(JobChange.FAILURE, job=job, kind=job))
@@ -236,7 +236,7 @@ def test_message_is_queued_while_another_sender_holds_the_lock(
 def test_status_notification_does_not_affect_queued_job_messages(server: Sink, harness: NotifierHarness) -> None:
     server.status = 502
     harness.new_notifier()(event(JobChange.FAILURE, job="verify-deep", kind="verify-deep"))
-    with pytest.raises(NotDelivered):
+    with pytest.raises(DeliveryFailed):
         harness.new_notifier().notify_status(assess_status(make_facts(point(NOON - 30 * HOUR, verified="restored"))))
     server.status = 200
     assert harness.new_notifier().notify_status(assess_status(make_facts(GOOD_POINT))) is None
@@ -272,7 +272,9 @@ def test_only_configured_events_are_sent(server: Sink, monkeypatch: pytest.Monke
     assert [sent["type"] for sent in harness.messages()] == ["failure", "failure"]
 
 
-def test_messages_are_masked_sanitized_and_truncated(harness: NotifierHarness, capfd: pytest.CaptureFixture[str]) -> None:
+def test_messages_are_masked_sanitized_and_truncated(
+    harness: NotifierHarness, capfd: pytest.CaptureFixture[str]
+) -> None:
     """Masking must come first, or truncation could leave part of a secret."""
     redaction.register_secret(SECRET)
     summary = "x" * 290 + SECRET + "\x1b[2J\n" + "y" * 5000
@@ -329,7 +331,7 @@ def test_test_message_is_sent_and_a_failing_url_named(server: Sink, harness: Not
     assert harness.new_notifier().send_test().title == "docfast: test notification"
     assert harness.messages()[0]["title"] == "docfast: test notification"
     server.status = 403
-    with pytest.raises(NotDelivered, match=r"notify\.urls\.0"):
+    with pytest.raises(DeliveryFailed, match=r"notify\.urls\.0"):
         harness.new_notifier().send_test()
 
 

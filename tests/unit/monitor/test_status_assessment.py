@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.progress import TextLog
-from drkit.monitor.notify.alerts import alerts_from_status
-from drkit.monitor.notify.job_events import JobHealth, JobOutcome
-from drkit.monitor.status import status_report
-from drkit.monitor.status.assess import (
+from drkit.monitor import status_report
+from drkit.monitor.alerts import alerts_from_status
+from drkit.monitor.job_events import JobHealth, JobOutcome
+from drkit.monitor.status_assessment import (
     AT_RISK,
     NOTE,
     SAFE,
@@ -26,11 +26,11 @@ from drkit.monitor.status.assess import (
     StatusAssessment,
     assess_status,
 )
-from drkit.monitor.status.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts, VaultFacts
-from drkit.points import age_limits
+from drkit.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts, VaultFacts
+from drkit.points import recoverability
 from drkit.points.catalog import Catalog
 from drkit.points.recoverability import assess_recoverability
-from drkit.schedule import job_records, job_status
+from drkit.schedule import job_records
 from drkit.schedule.job_records import FinishedRun, JobStore, lock_name
 from drkit.schedule.jobs import CronSchedule
 from tests import html_checks
@@ -154,7 +154,9 @@ def test_missing_stale_or_partial_verification_is_a_risk() -> None:
     assert finding_keys(assess_status(make_facts(both, partly)), AT_RISK) == ["deep-verification/database/b"]
     old_complete = point(NOON - 9 * 24 * HOUR, [source(), source("database/b")], verified="restored", tail="def456")
     result = assess_status(make_facts(both, partly, old_complete))
-    assert finding_keys(result, AT_RISK) == ["deep-verification/database/b"], "verifying other sources does not verify this one"
+    assert finding_keys(result, AT_RISK) == ["deep-verification/database/b"], (
+        "verifying other sources does not verify this one"
+    )
 
 
 def test_dropped_database_is_not_a_risk() -> None:
@@ -227,7 +229,7 @@ def test_first_line_has_the_verdict_and_output_has_no_escape_codes() -> None:
     ],
 )
 def test_longest_interval_between_runs(schedule: str, longest: float | None) -> None:
-    assert age_limits.longest_interval(schedule) == longest
+    assert recoverability.longest_interval(schedule) == longest
 
 
 def test_html_page_is_self_contained_and_escapes_names() -> None:
@@ -269,7 +271,10 @@ def test_empty_vault_is_reported() -> None:
         "vault/databases/empty"
     ]
     assert (
-        finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(replace(empty, has_pod_repositories=True), full))), AT_RISK) == []
+        finding_keys(
+            assess_status(make_facts(GOOD_POINT, vaults=(replace(empty, has_pod_repositories=True), full))), AT_RISK
+        )
+        == []
     )
     idle = JobFacts("backup/databases", "backup", failing=False, succeeded="2026-03-01T11:00:00Z")
     assert finding_keys(assess_status(make_facts(GOOD_POINT, vaults=(empty, full), jobs=(idle,))), AT_RISK) == [], (
@@ -310,13 +315,13 @@ def test_locked_vault_does_not_make_its_backups_look_stale() -> None:
 
 def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
     configuration, file = config("billing"), tmp_path / "drkit.yaml"
-    assert job_status.read_job_facts(configuration, file, NOON) == ()
+    assert job_records.read_job_facts(configuration, file, NOON) == ()
     store = JobStore("docfast", TextLog())
     run = {"due": NOON, "started": NOON, "ended": NOON + HOUR, "seconds": 3600.0, "summary": "the box is away"}
     last = FinishedRun.model_validate({**run, "outcome": JobOutcome.FAILED, "exit_code": 10})
     fresh = job_records.new_record(CronSchedule("0 */6 * * *"), NOON)
     store.put("backup/databases", fresh.model_copy(update={"health": JobHealth.FAILING, "last": last}))
-    [found] = job_status.read_job_facts(configuration, file, NOON + HOUR)
+    [found] = job_records.read_job_facts(configuration, file, NOON + HOUR)
     assert (found.name, found.failing, found.exit_code, found.summary) == (
         "backup/databases",
         True,
@@ -326,11 +331,11 @@ def test_job_status_is_read_from_scheduler_records(tmp_path: Path) -> None:
     assert (found.due, found.every, found.succeeded) == ("2026-03-01T18:00:00Z", 6 * 3600, None)
     late = NOON + 8 * HOUR
     assert finding_keys(
-        assess_status(make_facts(GOOD_POINT, now=late, jobs=job_status.read_job_facts(configuration, file, late))),
+        assess_status(make_facts(GOOD_POINT, now=late, jobs=job_records.read_job_facts(configuration, file, late))),
         AT_RISK,
     ) == ["job/backup/databases"]
     with state.exclusive_lock(lock_name("docfast"), "drkit schedule run", 0, RuntimeError, lambda _: None):
-        assert job_status.read_job_facts(configuration, file, late)[0].due == "2026-03-01T20:00:00Z"
+        assert job_records.read_job_facts(configuration, file, late)[0].due == "2026-03-01T20:00:00Z"
 
 
 def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_path: Path) -> None:
@@ -338,8 +343,8 @@ def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_pa
     configuration = Config.model_validate({"cluster": {"name": "docfast"}, "vaults": {"cluster": vault}})
     store = JobStore("docfast", TextLog())
     store.put("backup", job_records.new_record(CronSchedule("0 3 * * *"), NOON))
-    assert [job.name for job in job_status.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == ["backup"]
+    assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == ["backup"]
     store.put("backup/cluster", job_records.new_record(CronSchedule("0 3 * * *"), NOON))
-    assert [job.name for job in job_status.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == [
+    assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == [
         "backup/cluster"
     ]

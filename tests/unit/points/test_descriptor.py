@@ -32,7 +32,9 @@ from tests.unit import builders
 
 SIGNER = builders.signer()
 VERIFIER = builders.verifier(SIGNER)
-ODD = builders.source('database/Größe {now} "x"\n数据', details={"fingerprint": {"tables": {'public."a b"': {"rows": 3}}}})
+ODD = builders.source(
+    'database/Größe {now} "x"\n数据', details={"fingerprint": {"tables": {'public."a b"': {"rows": 3}}}}
+)
 SEALED = builders.descriptor(sources=(ODD, builders.failed("database/gone")))
 TEXT = encode_descriptor(SEALED, SIGNER)
 COMMENT = encode_summary(SEALED, TEXT, SIGNER)
@@ -66,9 +68,7 @@ def _comment(body: bytes, signature: str | None = None) -> str:
 
 
 @given(st.lists(_SOURCES, max_size=4), _NAMES, st.dictionaries(_NAMES, _JSON, max_size=3))
-def test_descriptor_and_summary_round_trip(
-    sources: list[SourceEntry], cluster: str, versions: dict[str, Any]
-) -> None:
+def test_descriptor_and_summary_round_trip(sources: list[SourceEntry], cluster: str, versions: dict[str, Any]) -> None:
     sealed = replace(SEALED, sources=tuple(sources), cluster=cluster, versions=versions)
     text = encode_descriptor(sealed, SIGNER)
     assert decode_descriptor(text, VERIFIER, _sha256(text)) == sealed
@@ -199,9 +199,7 @@ def test_verification_record_is_compact_and_its_sources_are_signed() -> None:
     marker, packed, signature = comment.split(".")
     tampered = base64.urlsafe_b64decode(packed).replace(b"[0,2,", b"[0,1,")
     with pytest.raises(VerificationFailed):
-        decode_verification(
-            SEALED.id, f"{marker}.{base64.urlsafe_b64encode(tampered).decode()}.{signature}", VERIFIER
-        )
+        decode_verification(SEALED.id, f"{marker}.{base64.urlsafe_b64encode(tampered).decode()}.{signature}", VERIFIER)
 
 
 def test_verification_record_without_sources_covers_all() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 
 from drkit.points import accepted_losses
-from drkit.points.signed_comments import decode_record, encode_record
+from drkit.points.signing import decode_record, encode_record
 from drkit.vault.vault import VaultListing
 from tests.unit.builders import signer, verifier
 

@@ -14,8 +14,14 @@ from drkit.cli.points import describe_state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.points.removed_sources import ExpectedSources, expected_sources_if_any
-from drkit.points.selection import align_with_source, matches_selector, select_newest, select_point
+from drkit.points.selection import (
+    ExpectedSources,
+    align_with_source,
+    expected_sources_if_any,
+    matches_selector,
+    select_newest,
+    select_point,
+)
 from tests.unit.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.continuous.recovery import require_architecture
+from drkit.backup.wal_recovery import require_architecture
 from drkit.common.config.loader import parse_config
 from drkit.common.errors import PreflightFailed
-from drkit.lab.lost_database import AttemptedWrite, account_for_writes
-from drkit.points.wal_windows import BaseBackup, WalRecord, expired_records, recovery_windows, resume_segment
+from drkit.lab.rehearse import AttemptedWrite, account_for_writes
+from drkit.points.wal_archive import BaseBackup, WalRecord, expired_records, recovery_windows, resume_segment
 from drkit.postgres.replication import ServerProfile, WalMark
 
 SEGMENT = 16 * 1024**2
@@ -51,7 +51,7 @@ def test_segment_names_follow_the_history() -> None:
 @pytest.mark.parametrize(("middle", "last"), [([batch(2)], 3), ([batch(2, ".partial")], 2), ([], 1)])
 def test_a_window_ends_at_a_missing_or_partial_segment(middle: list[WalRecord], last: int) -> None:
     (window,) = recovery_windows([batch(1), base(1), *middle, batch(3)])
-    assert (window.end, window.broken) == (mark(last).time, last != 3)
+    assert (window.end, window.has_gap) == (mark(last).time, last != 3)
 
 
 @pytest.mark.parametrize(

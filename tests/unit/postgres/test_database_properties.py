@@ -26,4 +26,6 @@ def test_partially_restored_properties_are_completed_on_resume() -> None:
 
 def test_existing_privileges_and_settings_are_preserved() -> None:
     custom = {**NEW, "privileges": [["guest", "CONNECT", False]], "settings": [[None, ["work_mem=1MB"]]]}
-    assert property_statements("shop", SEALED, custom) == property_statements("shop", SEALED, custom, resumed=True) == []
+    assert (
+        property_statements("shop", SEALED, custom) == property_statements("shop", SEALED, custom, resumed=True) == []
+    )

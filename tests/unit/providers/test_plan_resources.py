@@ -13,13 +13,13 @@ from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError
 from drkit.lab.hetzner_api.project_state import validate_labels
 from drkit.providers import naming
-from drkit.providers.desired_resources import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
+from drkit.providers.provider import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.nodes.provision import resources_for_plan
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from drkit.restore.servers.infrastructure import resources_for_plan
 from tests.unit.restore.test_cluster_plan import reference
 
 _HOST = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -151,7 +151,10 @@ def desired_for(topology: dict[str, Any], **target: Any) -> DesiredResources:
 
 def test_all_nodes_are_recreated_unchanged_by_default() -> None:
     desired = desired_for(document())
-    assert [(machine.node_name, machine.role) for machine in desired.servers] == [("k3s-mgr", SERVER), ("k3s-w1", AGENT)]
+    assert [(machine.node_name, machine.role) for machine in desired.servers] == [
+        ("k3s-mgr", SERVER),
+        ("k3s-w1", AGENT),
+    ]
     assert {machine.server_type for machine in desired.servers} == {"cax11"}
     assert {machine.location for machine in desired.servers} == {"nbg1"}
     # A server matched only by its node's self-reported address gets no id, so it is never powered off.

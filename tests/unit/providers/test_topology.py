@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.nodes import host_facts
+from drkit.cluster.nodes import inventory
 from drkit.common.errors import SourceFailed
 from drkit.providers.hetzner.project import read_project, select_cluster_resources, selector_matches
 from tests.hetzner_stub import TOKEN, serving
@@ -172,7 +172,7 @@ def test_node_is_recorded_without_conditions_and_transient_taints() -> None:
             "conditions": [{"type": "Ready"}],
         },
     }
-    recorded = host_facts.describe_node(node)
+    recorded = inventory.describe_node(node)
     assert recorded == {
         "name": "k3s-mgr",
         "labels": {"zone": "a"},
@@ -188,32 +188,32 @@ def test_node_is_recorded_without_conditions_and_transient_taints() -> None:
         "architecture": "arm64",
         "capacity": {"cpu": "2"},
     }
-    assert host_facts.node_ip_addresses([recorded]) == {"10.0.0.1"}
+    assert inventory.node_ip_addresses([recorded]) == {"10.0.0.1"}
 
 
 def test_host_facts_are_parsed_without_pod_networking() -> None:
-    assert host_facts.parse_os_release('ID=debian\nVERSION_ID="13"\nHOME_URL=x\n') == {
+    assert inventory.parse_os_release('ID=debian\nVERSION_ID="13"\nHOME_URL=x\n') == {
         "id": "debian",
         "version_id": "13",
     }
-    assert host_facts.parse_meminfo("MemTotal:        3915032 kB\nMemFree: 1 kB\n") == 3915032 * 1024
+    assert inventory.parse_meminfo("MemTotal:        3915032 kB\nMemFree: 1 kB\n") == 3915032 * 1024
     for meminfo in ("MemTotal: 1 kB\n", "SwapTotal:\n"):
         with pytest.raises(ValueError, match="has no SwapTotal"):
-            host_facts.parse_meminfo(meminfo, "SwapTotal")
+            inventory.parse_meminfo(meminfo, "SwapTotal")
     sizes = {"sda": 40961572864, "zram0": 0}
     listed = {"blockdevices": [{"name": name, "size": size, "type": "disk"} for name, size in sizes.items()]}
-    assert host_facts.parse_disks(listed) == [{"name": "sda", "size": 40961572864}]
+    assert inventory.parse_disks(listed) == [{"name": "sda", "size": 40961572864}]
     ip_output = [
         {"ifname": "lo", "link_type": "loopback"},
         {"ifname": "enp7s0", "address": "86:00", "mtu": 1450, "addr_info": [{"local": "10.0.0.2", "prefixlen": 32}]},
         {"ifname": "cni0", "linkinfo": {"info_kind": "bridge"}, "addr_info": []},
         {"ifname": "veth1", "linkinfo": {"info_kind": "veth"}, "addr_info": []},
     ]
-    assert host_facts.parse_interfaces(json.loads(json.dumps(ip_output))) == [
+    assert inventory.parse_interfaces(json.loads(json.dumps(ip_output))) == [
         {"name": "enp7s0", "mac": "86:00", "mtu": 1450, "addresses": ["10.0.0.2/32"]}
     ]
-    assert host_facts.parse_routes(
+    assert inventory.parse_routes(
         [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}, {"dst": "10.42.1.0/24"}]
     ) == [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}]
     host = {"processors": 2, "routes": [{"dst": "default"}, {"dst": "10.42.1.0/24"}]}
-    assert host_facts.without_pod_routes(host, {"10.42.1.0/24"}) == {"processors": 2, "routes": [{"dst": "default"}]}
+    assert inventory.without_pod_routes(host, {"10.42.1.0/24"}) == {"processors": 2, "routes": [{"dst": "default"}]}

@@ -12,20 +12,19 @@ from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.config_editor import K3sConfigEditor
 from drkit.restore.nodes.node_replacement import RebuildSettings
 from drkit.restore.nodes.node_steps import find_predecessor, pair_nodes
+from drkit.restore.nodes.provision import build_new_node, resources_for_plan
 from drkit.restore.nodes.rewrite_config import rewrite_node_config
+from drkit.restore.nodes.server_access import node_from_results, planned_nodes, server_to_result
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, SERVER, BackupContents
 from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
-from drkit.restore.servers.infrastructure import resources_for_plan
-from drkit.restore.servers.provision import build_new_node
-from drkit.restore.servers.server_access import node_from_results, planned_nodes, server_to_result
 from tests.unit.builders import source
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from drkit.providers.desired_resources import DesiredResources, DesiredServer
+    from drkit.providers.provider import DesiredResources, DesiredServer
     from drkit.restore.nodes.rewrite_config import NodeSetup
 
 
@@ -214,6 +213,6 @@ def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -
     server = ProvisionedServer(
         desired.name, desired.node_name, public or private, (public,) * bool(public), (private,) * bool(private)
     )
-    machine = build_new_node(server, desired.role, _host(public, private))
+    machine = build_new_node(server, "server" if desired.role == "server" else "agent", _host(public, private))
     assert machine is not None
     return server_to_result(server, machine)

@@ -13,7 +13,7 @@ from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
 from drkit.restore.objects.apply import ObjectsRefused, apply
-from drkit.restore.objects.object_selection import gather
+from drkit.restore.objects.object_selection import spool_objects
 from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.unit.builders import NOON
 
@@ -52,7 +52,7 @@ def config_map(name: str, **data: str) -> tuple[Resource, Object]:
 
 def run_apply(api: MemoryApi, *items: tuple[Resource, Object], timeout: float = 30.0) -> ApplySummary:
     client = HttpApi(HttpTransport(api.access, _FrozenClock(), lambda _: None, BULK_LIMITS))
-    with gather(items) as objects:
+    with spool_objects(items) as objects:
         return apply(client, objects, stall_seconds=timeout)
 
 
@@ -197,7 +197,7 @@ def test_nothing_is_applied_from_a_corrupt_archive(api: MemoryApi) -> None:
 
     with pytest.raises(VerificationFailed):
         run_apply(api, *damaged())
-    with pytest.raises(VerificationFailed), gather(damaged()):
+    with pytest.raises(VerificationFailed), spool_objects(damaged()):
         pass
     assert not [request for request in api.requests if request.startswith("PATCH")]
 
@@ -206,7 +206,7 @@ def test_nothing_is_applied_from_a_corrupt_archive(api: MemoryApi) -> None:
     "obj", [{}, {"metadata": None}, {"metadata": {"name": 3}}, {"metadata": {"name": "a", "namespace": 7}}]
 )
 def test_unnamed_objects_are_rejected(obj: Object) -> None:
-    with pytest.raises(VerificationFailed), gather([(CONFIG_MAPS, obj)]):
+    with pytest.raises(VerificationFailed), spool_objects([(CONFIG_MAPS, obj)]):
         pass
 
 
@@ -234,5 +234,7 @@ def test_immutable_field_error_is_narrowed_to_the_differing_fields() -> None:
     error = refused("spec", "Forbidden: updates to a set for fields other than 'x' are forbidden")
     assert api_errors.changed_immutable_fields(error, DEPLOYMENTS, live, desired) == ("spec.b.c",)
     unlisted_field_error = refused("spec.attachedRequired", "Invalid value: true: field is immutable")
-    assert api_errors.changed_immutable_fields(unlisted_field_error, DEPLOYMENTS, live, desired) == ("spec.attachedRequired",)
+    assert api_errors.changed_immutable_fields(unlisted_field_error, DEPLOYMENTS, live, desired) == (
+        "spec.attachedRequired",
+    )
     assert not api_errors.is_immutable_error(refused("spec", "Invalid value: 1: provided port is already allocated"))

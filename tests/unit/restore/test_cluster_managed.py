@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.manifests.restorable import skip_reason
-from drkit.restore.objects import cluster_managed
+from drkit.restore.objects.object_selection import K3sComponents, managed_reason, parse_k3s_components
 from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ DEFINITIONS = resource(
 )
 SECRETS = resource("secrets", "Secret")
 PACKAGED = "https://%{KUBERNETES_API}%/static/charts/traefik-27.0.201+up27.0.2.tgz"
-OWN = cluster_managed.parse_k3s_components(
+OWN = parse_k3s_components(
     [{"metadata": {"namespace": "kube-system", "name": "coredns"}}],
     [
         {"metadata": {"namespace": "kube-system", "name": "traefik"}, "spec": {"chart": PACKAGED}},
@@ -62,8 +62,8 @@ RELEASE = {"type": "helm.sh/release.v1", "metadata": {"namespace": "kube-system"
     ],
 )
 def test_packaged_objects_are_skipped_even_before_they_exist(desired: Object) -> None:
-    assert cluster_managed.managed_reason(CONFIG_MAPS, desired, None, OWN)
-    assert not cluster_managed.managed_reason(CONFIG_MAPS, desired, None, cluster_managed.K3sComponents())
+    assert managed_reason(CONFIG_MAPS, desired, None, OWN)
+    assert not managed_reason(CONFIG_MAPS, desired, None, K3sComponents())
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_packaged_objects_are_skipped_even_before_they_exist(desired: Object) ->
     ],
 )
 def test_user_installed_objects_are_applied(desired: Object) -> None:
-    assert cluster_managed.managed_reason(CONFIG_MAPS, desired, None, OWN) == ""
+    assert managed_reason(CONFIG_MAPS, desired, None, OWN) == ""
 
 
 @pytest.mark.parametrize(
@@ -99,40 +99,29 @@ def test_object_written_only_by_k3s_is_skipped(managers: list[str], left: bool) 
     """Status updates do not count as writes."""
     live = managed(*managers)
     live["metadata"]["managedFields"].append({"manager": "someone", "subresource": "status"})
-    assert (
-        bool(
-            cluster_managed.managed_reason(
-                DEPLOYMENTS, {"metadata": {"name": "a"}}, live, cluster_managed.K3sComponents()
-            )
-        )
-        == left
-    )
+    assert bool(managed_reason(DEPLOYMENTS, {"metadata": {"name": "a"}}, live, K3sComponents())) == left
 
 
 @pytest.mark.parametrize(
     "live", [{}, {"metadata": None}, {"metadata": {"managedFields": [None, 3, {}]}}, {"metadata": []}]
 )
 def test_malformed_objects_are_not_cluster_managed(live: Object) -> None:
-    assert cluster_managed.managed_reason(ROLES, {"metadata": 7}, live, cluster_managed.K3sComponents()) == ""
+    assert managed_reason(ROLES, {"metadata": 7}, live, K3sComponents()) == ""
 
 
 def test_default_roles_are_skipped_unless_autoupdate_was_disabled() -> None:
     live = managed("kube-apiserver", labels={"kubernetes.io/bootstrapping": "rbac-defaults"})
     annotation = "rbac.authorization.kubernetes.io/autoupdate"
-    assert cluster_managed.managed_reason(
-        ROLES, {"metadata": {"annotations": {annotation: "true"}}}, live, cluster_managed.K3sComponents()
-    )
-    assert not cluster_managed.managed_reason(
-        ROLES, {"metadata": {"annotations": {annotation: "false"}}}, live, cluster_managed.K3sComponents()
-    )
-    assert not cluster_managed.managed_reason(CONFIG_MAPS, {"metadata": {}}, live, cluster_managed.K3sComponents())
+    assert managed_reason(ROLES, {"metadata": {"annotations": {annotation: "true"}}}, live, K3sComponents())
+    assert not managed_reason(ROLES, {"metadata": {"annotations": {annotation: "false"}}}, live, K3sComponents())
+    assert not managed_reason(CONFIG_MAPS, {"metadata": {}}, live, K3sComponents())
 
 
 def test_k3s_crds_are_skipped() -> None:
     live = {**managed("kubectl"), "spec": {"group": "helm.cattle.io"}}
-    assert cluster_managed.managed_reason(DEFINITIONS, {"metadata": {}}, live, cluster_managed.K3sComponents())
-    assert not cluster_managed.managed_reason(
-        DEFINITIONS, {"metadata": {}}, {**live, "spec": {"group": "example.com"}}, cluster_managed.K3sComponents()
+    assert managed_reason(DEFINITIONS, {"metadata": {}}, live, K3sComponents())
+    assert not managed_reason(
+        DEFINITIONS, {"metadata": {}}, {**live, "spec": {"group": "example.com"}}, K3sComponents()
     )
 
 

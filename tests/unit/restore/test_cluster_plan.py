@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.common.errors import PreflightFailed
-from drkit.restore.engine.step_details import NodeDetails
-from drkit.restore.engine.step_graph import RestorePlan, parse_plan, sort_steps
+from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, parse_plan, sort_steps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import (
     ETCD,

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from drkit.providers import naming
+from drkit.restore.nodes import provision
 from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from drkit.restore.servers import provision
 from tests.unit.restore.simulated_restore import (
     CONFIG,
     MANIFESTS_DIRECTORY,

@@ -10,8 +10,8 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable, PreflightFailed, RestoreFailed
-from drkit.restore.databases import failover_retry
-from drkit.restore.databases.failover_retry import PrimaryDestination
+from drkit.restore.databases import target_database
+from drkit.restore.databases.target_database import PrimaryDestination
 from tests.lab.waiting import until
 from tests.unit.cluster.test_cnpg import MAIN, cluster, pod
 
@@ -54,11 +54,11 @@ class FakeKube:
 @pytest.fixture
 def api(monkeypatch: pytest.MonkeyPatch) -> FakeKube:
     """Return the fake API and shorten the polling interval."""
-    monkeypatch.setattr(failover_retry, "_WATCH_POLL_SECONDS", 0.001)
+    monkeypatch.setattr(target_database, "_WATCH_POLL_SECONDS", 0.001)
     return FakeKube()
 
 
-def current_primary(api: FakeKube) -> failover_retry.InstanceServer:
+def current_primary(api: FakeKube) -> target_database.InstanceServer:
     return PrimaryDestination(cast("KubeClient", api), MAIN, "shop", "drkit 1").server()
 
 

@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from drkit.common.errors import TargetNotEmpty
-from drkit.postgres.connection import APPLICATION
+from drkit.postgres.connection import APPLICATION_NAME
 from drkit.postgres.database_access import CUSTOM_FORMAT
 from drkit.restore.databases import database_actions
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import DatabaseDetails
-from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.engine.step_graph import DatabaseDetails, RestorePlan, Step
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import POD_PREFIX
 from tests.unit.builders import source
@@ -53,7 +52,7 @@ class _DatabaseInUse:
     display_name, database, application, maintenance_databases = (
         "postgres/main-db-1/shop",
         "shop",
-        APPLICATION,
+        APPLICATION_NAME,
         ("postgres",),
     )
 

@@ -23,7 +23,7 @@ from drkit.postgres.connection import parse_dsn
 from drkit.restore import extract_files
 from drkit.restore.databases.database_actions import DatabaseRestore
 from drkit.restore.engine import journal
-from drkit.restore.engine.step_details import RolesDetails
+from drkit.restore.engine.step_graph import RolesDetails
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest

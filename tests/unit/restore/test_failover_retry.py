@@ -11,7 +11,7 @@ from drkit.common import process
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.postgres.sql_session import StatementFailed
 from drkit.restore.databases import target_database
-from drkit.restore.databases.failover_retry import retry_on_failover
+from drkit.restore.databases.target_database import retry_on_failover
 
 if TYPE_CHECKING:
     from drkit.common.errors import DrkitError

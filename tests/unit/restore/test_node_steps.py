@@ -9,8 +9,7 @@ import pytest
 
 from drkit.common.errors import KubeUnreachable
 from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_details import PendingDataDetails
-from drkit.restore.engine.step_graph import Step
+from drkit.restore.engine.step_graph import PendingDataDetails, Step
 from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
 

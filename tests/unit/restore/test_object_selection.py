@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from drkit.cli.restore_options import parse_namespace_renames
 from drkit.common.errors import NoSuchPoint, UsageError
+from drkit.restore.objects.isolation import find_mentions, rename_in_object
 from drkit.restore.objects.object_selection import parse_selector, select_objects
-from drkit.restore.objects.rename_namespace import find_mentions, rename_in_object
 from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource
 from tests.lab import sample_objects
 

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.manifests import restorable
-from drkit.restore.objects.cluster_managed import K3sComponents
-from drkit.restore.objects.difference_rules import (
+from drkit.restore.objects.isolation import RehearsalFilter, rename_in_objects
+from drkit.restore.objects.object_selection import K3sComponents, spool_objects
+from drkit.restore.objects.object_verification import (
     CLUSTER_MANAGED,
     FIELD_RULES,
     REQUESTED,
+    KindVerification,
+    ObjectComparison,
     ObjectPair,
+    ObjectVerification,
     explain_difference,
 )
-from drkit.restore.objects.object_selection import gather
-from drkit.restore.objects.object_verification import KindVerification, ObjectComparison, ObjectVerification
-from drkit.restore.objects.rehearsal_isolation import RehearsalFilter
-from drkit.restore.objects.rename_namespace import rename_in_objects
 from tests.contract.api_server import CONFIG_MAPS, resource
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def listed(obj: Object, **metadata: Any) -> Object:
 def compare_config_maps(
     sealed: Sequence[Object | None], live: Sequence[Object], *, with_extra: bool = True
 ) -> KindVerification:
-    with gather((CONFIG_MAPS, obj or config_map("left-out")) for obj in sealed) as objects:
+    with spool_objects((CONFIG_MAPS, obj or config_map("left-out")) for obj in sealed) as objects:
         comparison = ObjectComparison(
             objects,
             lambda obj: None if obj["metadata"]["name"] == "left-out" else obj,
@@ -175,7 +175,7 @@ def bound_pair(driver: str, owner: str = "apps/v1") -> list[tuple[Resource, Obje
     ],
 )
 def test_volume_that_is_left_out_is_named_with_its_handle(driver: str, owner: str, rule: str) -> None:
-    with gather(bound_pair(driver, owner)) as objects:
+    with spool_objects(bound_pair(driver, owner)) as objects:
         volume = objects.skipped[-1]
         assert volume.skipped_by == rule
         assert not any("volumeName" in obj["spec"] for obj in map(objects.load, objects.entries))
@@ -186,7 +186,7 @@ def test_volume_that_is_left_out_is_named_with_its_handle(driver: str, owner: st
 def test_copies_get_neither_the_volume_nor_the_status_of_the_original() -> None:
     bucket: Object = {"metadata": {"name": "a", "namespace": "one"}, "status": {"id": "123"}}
     raw = [*bound_pair("csi.hetzner.cloud"), (resource("buckets", "Bucket", "example.com"), bucket)]
-    with gather(raw) as objects, gather(rename_in_objects(raw, {"one": "two"})) as renamed:
+    with spool_objects(raw) as objects, spool_objects(rename_in_objects(raw, {"one": "two"})) as renamed:
         originals = [objects.load(entry) for entry in objects.entries]
         copies = [*map(RehearsalFilter(), originals), *map(renamed.load, renamed.entries)]
     for field in ("volumeName", "volumeHandle", "status"):

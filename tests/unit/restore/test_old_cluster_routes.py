@@ -43,6 +43,6 @@ def test_silence_needs_a_route(tmp_path: Path, host: str, *, has_health_urls: bo
     (tmp_path / "route").write_text(IPV4)
     (tmp_path / "ipv6_route").write_text(IPV6)
     assert (
-        old_cluster.silence_is_evidence(host, old_cluster.read_routes(tmp_path), has_health_urls=has_health_urls)
+        old_cluster.is_timeout_conclusive(host, old_cluster.read_routes(tmp_path), has_health_urls=has_health_urls)
         is expected
     )

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from drkit.restore.engine.restore_report import RestoreReport
 
+
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
 

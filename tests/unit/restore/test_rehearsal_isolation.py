@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.restore.objects.object_steps import NamespaceLabelTransform, SuspendTransform
-from drkit.restore.objects.rehearsal_isolation import (
+from drkit.restore.objects.isolation import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
     RehearsalFilter,
@@ -18,8 +17,9 @@ from drkit.restore.objects.rehearsal_isolation import (
     find_backup_secrets,
     namespace_labels,
 )
+from drkit.restore.objects.object_steps import NamespaceLabelTransform, SuspendTransform
 from drkit.restore.objects.suspend_workloads import apply_merge_patch, object_identity, resume_patch
-from drkit.schedule.cronjobs.pods import labels as job_labels
+from drkit.schedule.cronjob_objects import labels as job_labels
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ADMIT = RehearsalFilter()

@@ -112,7 +112,9 @@ def test_reference_cluster_is_restored_unchanged() -> None:
     RestorePlan("new-cluster", cluster_plan.build_cluster_steps(spec), ())
 
 
-@pytest.mark.parametrize(("collection", "balancer"), [("load_balancers", True), ("floating_ips", True), ("volumes", False)])
+@pytest.mark.parametrize(
+    ("collection", "balancer"), [("load_balancers", True), ("floating_ips", True), ("volumes", False)]
+)
 def test_load_balancers_and_floating_ips_are_taken_over_by_default(collection: str, balancer: bool) -> None:
     backup = replace(make_backup(reference_sources()), topology={"hetzner": {collection: [{"name": "entry", "id": 1}]}})
     assert resolve_restore(backup, target={"servers": ["k3s-mgr"]}).spec.balancer is balancer

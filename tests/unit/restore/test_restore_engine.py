@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from drkit.common import process, redaction
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
-    ConnectionCut,
     DrkitError,
     HostKeyError,
     Interrupted,
@@ -24,6 +23,7 @@ from drkit.common.errors import (
     PreflightFailed,
     RestoreFailed,
     TargetNotEmpty,
+    VaultConnectionLost,
     VerificationFailed,
 )
 from drkit.common.progress import PlainReporter
@@ -32,8 +32,7 @@ from drkit.restore.engine.attempt import execute_plan, running_restores
 from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
 from drkit.restore.engine.report_output import save_report
 from drkit.restore.engine.restore_report import find_critical_path
-from drkit.restore.engine.step_details import DatabaseDetails, StepDetails
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.engine.step_graph import DatabaseDetails, PlannedSource, RestorePlan, Step, StepDetails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -429,7 +428,10 @@ def test_critical_path_equals_duration_with_unlimited_concurrency(steps: tuple[S
     seconds = {f"s{number}": time for number, time in enumerate(times)}
     critical_path = find_critical_path(steps, seconds)
     by_id = {step.id: step for step in steps}
-    assert all(before in by_id[after].needs for before, after in zip(critical_path.steps, critical_path.steps[1:], strict=False))
+    assert all(
+        before in by_id[after].needs
+        for before, after in zip(critical_path.steps, critical_path.steps[1:], strict=False)
+    )
     ends: dict[str, float] = {}
     for step in step_graph.sort_steps(steps):
         ends[step.id] = max((ends[dependency] for dependency in step.needs), default=0.0) + seconds[step.id]
@@ -443,7 +445,7 @@ def no_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_retry_delay")
-@pytest.mark.parametrize("error", [ConnectionCut("cut"), NodeUnreachable("gone")])
+@pytest.mark.parametrize("error", [VaultConnectionLost("cut"), NodeUnreachable("gone")])
 def test_transient_errors_are_retried(error: DrkitError) -> None:
     resumed_flags: list[bool] = []
 
@@ -460,7 +462,7 @@ def test_transient_errors_are_retried(error: DrkitError) -> None:
 
 
 @pytest.mark.usefixtures("no_retry_delay")
-@pytest.mark.parametrize(("error", "times"), [(ConnectionCut("cut"), 4), (HostKeyError("other"), 1)])
+@pytest.mark.parametrize(("error", "times"), [(VaultConnectionLost("cut"), 4), (HostKeyError("other"), 1)])
 def test_retries_are_limited_and_skip_permanent_errors(error: DrkitError, times: int) -> None:
     called = []
 
@@ -484,7 +486,7 @@ def test_retries_stop_when_another_step_has_failed() -> None:
 
     def interrupt(_: StepCall) -> None:
         called.append(failed.wait(_TIMEOUT))
-        raise ConnectionCut("cut")
+        raise VaultConnectionLost("cut")
 
     with pytest.raises(RestoreFailed):
         _run(_plan(_step("a"), _step("b")), {"a": fail, "b": interrupt})

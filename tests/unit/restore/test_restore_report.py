@@ -18,8 +18,7 @@ from drkit.common.html import GAP_WIDTH, TimeAxis
 from drkit.restore.engine import journal, report_output, restore_report
 from drkit.restore.engine.executor import ConcurrencyGroup
 from drkit.restore.engine.restore_report import AttemptReport, DurationSample
-from drkit.restore.engine.step_details import StepDetails
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step
+from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step, StepDetails
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 from tests import html_checks
@@ -244,9 +243,7 @@ return {
 @html_checks.browser_needed
 @pytest.mark.parametrize("width", [1280, 820])
 def test_chart_has_no_overlap_or_overflow_in_a_browser(tmp_path: Path, width: int) -> None:
-    layout = html_checks.evaluate_in_browser(
-        report_output.render_html(_resumed()), _MEASURE, width, tmp_path
-    )
+    layout = html_checks.evaluate_in_browser(report_output.render_html(_resumed()), _MEASURE, width, tmp_path)
     assert layout["bars"] > 40
     assert {key: layout[key] for key in ("met", "doubled", "outside", "wide")} == {
         "met": 0,

@@ -11,15 +11,10 @@ import pytest
 from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
 from drkit.restore import old_cluster
+from drkit.restore.nodes import provision
 from drkit.restore.nodes.node_replacement import NewNode
-from drkit.restore.servers import provision
-from drkit.restore.servers.provision import build_new_node
-from drkit.restore.servers.server_access import (
-    read_public_key,
-    server_from_result,
-    server_to_result,
-    target_ssh_settings,
-)
+from drkit.restore.nodes.provision import build_new_node
+from drkit.restore.nodes.server_access import read_public_key, server_from_result, server_to_result, target_ssh_settings
 from drkit.restore.traffic_cutover import unhealthy_targets
 
 HETZNER = {
@@ -147,8 +142,8 @@ def test_only_servers_known_to_the_provider_can_be_fenced() -> None:
         OldServerStatus("there", off=False, exists=True, addresses=frozenset({"198.51.100.1"})),
         OldServerStatus("gone", off=True),
     ]
-    assert [endpoint.node for endpoint in old_cluster.unfenceable(endpoints, known)] == ["gone", ""]
-    assert old_cluster.unfenceable([make_endpoint("", "198.51.100.1")], known) == ()
+    assert [endpoint.node for endpoint in old_cluster.unfenceable_endpoints(endpoints, known)] == ["gone", ""]
+    assert old_cluster.unfenceable_endpoints([make_endpoint("", "198.51.100.1")], known) == ()
 
 
 def make_endpoint(node: str, host: str) -> old_cluster.OldEndpoint:
@@ -185,10 +180,10 @@ UNKNOWN, DELETED = OldServerStatus("w1", off=False), OldServerStatus("w1", off=T
 def test_restore_proceeds_only_if_the_old_cluster_is_dead(
     seen: old_cluster.OldClusterState, refused: str, hint: str
 ) -> None:
-    refusal = old_cluster.objection_to_restore(seen, may_switch_off=False, must_be_off=False)
+    refusal = old_cluster.find_restore_blocker(seen, may_switch_off=False, must_be_off=False)
     assert (refusal is None) == (not refused)
     assert refusal is None or (refused in refusal[0] and hint in refusal[1])
-    refusal_with_fencing = old_cluster.objection_to_restore(seen, may_switch_off=True, must_be_off=False)
+    refusal_with_fencing = old_cluster.find_restore_blocker(seen, may_switch_off=True, must_be_off=False)
     assert (refusal_with_fencing is None) is (not refused or ON in seen.servers)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.postgres.connection import APPLICATION
+from drkit.postgres.connection import APPLICATION_NAME
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.staging_database import rename_staging, staging_name
 from drkit.restore.databases.target_database import TargetDatabase
@@ -32,7 +32,7 @@ class _FakeServer:
     With ``others``, a concurrent restore recreates the staging database between two statements.
     """
 
-    display_name, database, application, maintenance_databases = SHOP, SHOP, APPLICATION, ("postgres",)
+    display_name, database, application, maintenance_databases = SHOP, SHOP, APPLICATION_NAME, ("postgres",)
 
     def __init__(self, *, others: bool) -> None:
         self.comments: dict[str, str | None] = {STAGING: "drkit: verified"}

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from drkit.cluster.kube.api import perform_operation
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.operations import perform_operation
 from drkit.cluster.volume_claims import UncoveredVolume
 from drkit.common.errors import RestoreFailed
 from drkit.restore.nodes import cluster_api, stale_objects

@@ -11,11 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.restore.objects import suspend_workloads
-from drkit.restore.objects.workload_dependencies import (
-    DatabaseReferences,
-    find_database_clients,
-    find_database_references,
-)
+from drkit.restore.objects.suspend_workloads import DatabaseReferences, find_database_clients, find_database_references
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
@@ -246,7 +242,9 @@ def test_referenced_values_and_arguments_mark_a_database_client(container: dict[
     }
     other_namespace = [{**obj, "metadata": {**obj["metadata"], "namespace": "other"}} for obj in (*MAPS, *SECRETS)]
     if "args" not in container and "command" not in container:
-        assert not find_database_clients([make_deployment("app", **container)], DATABASES, other_namespace[:1], other_namespace[1:])
+        assert not find_database_clients(
+            [make_deployment("app", **container)], DATABASES, other_namespace[:1], other_namespace[1:]
+        )
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,11 @@ from drkit.cluster.volume_claims import NetworkVolume
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.providers.provider import ProviderVolume
 from drkit.restore.engine.executor import ready_steps
-from drkit.restore.engine.step_details import PendingDataDetails, ResumeDetails
-from drkit.restore.engine.step_graph import RestorePlan, parse_plan
-from drkit.restore.objects.workload_dependencies import find_database_clients, find_database_references
+from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, ResumeDetails, parse_plan
+from drkit.restore.nodes.provision import resources_for_plan
+from drkit.restore.objects.suspend_workloads import find_database_clients, find_database_references
 from drkit.restore.plan.cluster_plan import build_cluster_steps
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from drkit.restore.servers.infrastructure import resources_for_plan
 from tests.unit.builders import source
 from tests.unit.restore.test_resolve_spec import (
     MAIN,

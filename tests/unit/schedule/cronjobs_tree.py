@@ -9,8 +9,8 @@ import yaml
 
 from drkit.cli.checks import cluster_checks
 from drkit.common.config.model import Config
-from drkit.common.config.shares import repositories
-from drkit.schedule.cronjobs.kustomize import KustomizeTree
+from drkit.common.config.shares import share_repositories
+from drkit.schedule.kustomize import KustomizeTree
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -42,7 +42,7 @@ def config_document(**extra: Any) -> dict[str, Any]:
 def config(**extra: Any) -> Config:
     """Return the parsed configuration, including the repositories of the pods."""
     parsed = Config.model_validate(config_document(**extra))
-    return parsed.with_shares(repositories(parsed))
+    return parsed.with_shares(share_repositories(parsed))
 
 
 def documents(text: str) -> list[dict[str, Any]]:

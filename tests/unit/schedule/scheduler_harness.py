@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from drkit.monitor.notify.job_events import BACKUP
+from drkit.monitor.job_events import BACKUP
 from drkit.schedule.daemon import Daemon
 from drkit.schedule.job_records import JobStore
 from drkit.schedule.job_runner import SchedulerContext, VaultQueue
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.progress import LogLevel
-    from drkit.monitor.notify.job_events import JobEvent
+    from drkit.monitor.job_events import JobEvent
 
 
 BEGIN = datetime(2026, 3, 2, 1, tzinfo=UTC)

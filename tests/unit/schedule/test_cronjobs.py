@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from drkit.common.config.loader import load_config
-from drkit.schedule.cronjobs.kustomize import render_tree
-from drkit.schedule.cronjobs.plan_cronjobs import COMPONENTS, first_skipped_time
-from drkit.schedule.cronjobs.pods import USER
+from drkit.schedule.cronjob_objects import USER
+from drkit.schedule.cronjob_plan import COMPONENTS, first_skipped_time
 from drkit.schedule.jobs import CronSchedule
+from drkit.schedule.kustomize import render_tree
 from tests.unit.builders import NOON
 from tests.unit.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, cronjob_pod_spec, objects, of_kind
 

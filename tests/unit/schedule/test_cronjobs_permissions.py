@@ -9,14 +9,14 @@ import pytest
 
 from drkit.cli.checks import cluster_checks
 from drkit.cli.checks.cluster_checks import ApiPermission
-from drkit.schedule.cronjobs.kustomize import render_tree
-from drkit.schedule.cronjobs.plan_cronjobs import COMPONENTS
+from drkit.schedule.cronjob_plan import COMPONENTS
+from drkit.schedule.kustomize import render_tree
 from tests.contract.api_permissions import covers
 from tests.unit.cluster.test_rbac import PROXIES
 from tests.unit.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 
 if TYPE_CHECKING:
-    from drkit.schedule.cronjobs.kustomize import KustomizeTree
+    from drkit.schedule.kustomize import KustomizeTree
 
 
 READ_VERBS = {"get", "list", "watch"}

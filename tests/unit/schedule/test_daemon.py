@@ -17,8 +17,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from drkit.common.errors import SchedulerRuns
-from drkit.monitor.notify.job_events import JobHealth, JobOutcome
+from drkit.common.errors import SchedulerLocked
+from drkit.monitor.job_events import JobHealth, JobOutcome
 from drkit.schedule.daemon import Daemon
 from drkit.schedule.job_runner import JobRunner
 from tests.lab.waiting import until
@@ -28,7 +28,7 @@ from tests.unit.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.monitor.notify.job_events import JobEvent
+    from drkit.monitor.job_events import JobEvent
     from drkit.schedule.job_runner import SchedulerContext
 
 
@@ -200,7 +200,7 @@ def test_broken_jobs_and_listeners_do_not_affect_other_jobs(harness: SchedulerHa
         for pid in _children("ignore-sigterm"):
             os.kill(pid, 9)
     crash = next(event for event in harness.events if event.job == "crash")
-    assert (crash.outcome, crash.exit_code, crash.now) == (JobOutcome.FAILED, -11, JobHealth.FAILING)
+    assert (crash.outcome, crash.exit_code, crash.health_after) == (JobOutcome.FAILED, -11, JobHealth.FAILING)
     assert any("notification failed: ValueError" in message for _, message, _ in harness.log.lines)
 
 
@@ -267,7 +267,7 @@ def test_second_scheduler_is_refused(harness: SchedulerHarness) -> None:
     assert holder.stdout.readline() == b"holding\n"
     try:
         with (
-            pytest.raises(SchedulerRuns, match=rf"process {holder.pid} \(drkit schedule run"),
+            pytest.raises(SchedulerLocked, match=rf"process {holder.pid} \(drkit schedule run"),
             harness.daemon(harness.counting_job("* * * * *")).running(),
         ):
             pytest.fail("two ran")
@@ -287,7 +287,9 @@ with state.exclusive_lock(lock_name("shop"), "drkit schedule run", 0, RuntimeErr
 """
 
 
-def test_job_running_in_another_process_is_not_reported_as_dead(harness: SchedulerHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_running_in_another_process_is_not_reported_as_dead(
+    harness: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This happens when a pod is started manually while the CronJob's pod is running."""
     monkeypatch.setattr("drkit.schedule.job_runner._LOCK_SECONDS", 0.0)
     ready, release = harness.path / "ready", harness.path / "go"
@@ -336,7 +338,9 @@ def test_standalone_job_retries_transient_errors_with_backoff(harness: Scheduler
     def run_job(code: int, stopping: _InstantEvent) -> int | None:
         status.write_text(str(code))
         return (
-            JobRunner(job("exit-as", str(status)), replace(harness.shared(), stopping=stopping)).run_now(3 * 3600).exit_code
+            JobRunner(job("exit-as", str(status)), replace(harness.shared(), stopping=stopping))
+            .run_now(3 * 3600)
+            .exit_code
         )
 
     recovers, stays_down, permanent, stopped = (_InstantEvent(harness) for _ in range(4))
@@ -391,7 +395,10 @@ def test_thousand_runs_leak_no_resources(harness: SchedulerHarness) -> None:
             usage = current_usage()
             baseline = usage if number == WARM else baseline
         # On a busy machine the last run's pipes may still be open.
-        until(lambda: all(now <= before for now, before in zip(current_usage()[1:], baseline[1:], strict=True)), every=0.01)
+        until(
+            lambda: all(now <= before for now, before in zip(current_usage()[1:], baseline[1:], strict=True)),
+            every=0.01,
+        )
     assert usage[0] - baseline[0] < 2 * 1024 * 1024
     assert not _children("true")
     assert [file.name for file in (harness.path / "state/drkit/schedule/shop").iterdir()] == ["job.json"]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from drkit.monitor.notify.job_events import JobOutcome
+from drkit.monitor.job_events import JobOutcome
 from drkit.schedule.job_process import JobProcessResult, run_job_process
 from tests.lab.processes import command_line, descendants, is_alive
 from tests.lab.waiting import until
@@ -48,7 +48,9 @@ def test_timed_out_run_is_terminated_and_cleans_up(tmp_path: Path) -> None:
 def test_run_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     ready, shutdown = tmp_path / "ready", threading.Event()
     results: list[JobProcessResult] = []
-    thread = threading.Thread(target=lambda: results.append(_run("ignore-sigterm", str(ready), shutdown=shutdown, grace=0.3)))
+    thread = threading.Thread(
+        target=lambda: results.append(_run("ignore-sigterm", str(ready), shutdown=shutdown, grace=0.3))
+    )
     thread.start()
     until(ready.exists)
     shutdown.set()

@@ -7,11 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from drkit.monitor.notify.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
+from drkit.monitor.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
 from drkit.schedule import job_records, job_runner
 from drkit.schedule.job_process import MAX_SUMMARY_LENGTH, summarize_run
-from drkit.schedule.job_records import FinishedRun, JobRecord
-from drkit.schedule.job_status import ScheduleView
+from drkit.schedule.job_records import FinishedRun, JobRecord, ScheduleView
 from drkit.schedule.jobs import CronSchedule, DueRun, ScheduledJob
 
 NIGHTLY = CronSchedule("0 3 * * *")

@@ -9,10 +9,10 @@ import pytest
 from pydantic import ValidationError
 
 from drkit.common.config.model import Config
-from drkit.common.errors import ConfigurationError, SchedulerRuns
-from drkit.monitor.notify.job_events import JobChange, JobOutcome
-from drkit.schedule import systemd_unit
-from drkit.schedule.push_metrics import MetricsPublisher, metrics_arguments
+from drkit.common.errors import ConfigurationError, SchedulerLocked
+from drkit.monitor.job_events import JobChange, JobOutcome
+from drkit.schedule import daemon
+from drkit.schedule.job_process import MetricsPublisher, metrics_arguments
 from tests.unit.monitor.test_notify import event
 from tests.unit.schedule.scheduler_harness import PROGRAM, RecordingLog
 
@@ -36,16 +36,16 @@ def test_metrics_command_follows_the_configuration(tmp_path: Path) -> None:
 def test_systemd_unit_can_write_the_metrics_textfile(tmp_path: Path) -> None:
     (tmp_path / "collector").mkdir()
     config = _config(tmp_path, textfile=str(tmp_path / "collector/drkit.prom"))
-    assert tmp_path / "collector" in systemd_unit.writable_paths(config)
+    assert tmp_path / "collector" in daemon.writable_paths(config)
 
 
 def test_systemd_unit_restarts_after_possibly_transient_errors(tmp_path: Path) -> None:
     """During boot, a secret command may be unable to reach its secret store."""
-    installation = systemd_unit.Installation("drkit", ("drkit", "schedule", "run"), tmp_path, tmp_path)
-    lines = systemd_unit.render_unit("docfast", installation, on_servers=False).splitlines()
+    installation = daemon.Installation("drkit", ("drkit", "schedule", "run"), tmp_path, tmp_path)
+    lines = daemon.render_unit("docfast", installation, on_servers=False).splitlines()
     assert "Restart=on-failure" in lines
     [final] = [line.partition("=")[2].split() for line in lines if line.startswith("RestartPreventExitStatus=")]
-    assert not {str(error.exit_code) for error in (ConfigurationError, SchedulerRuns)} & set(final)
+    assert not {str(error.exit_code) for error in (ConfigurationError, SchedulerLocked)} & set(final)
 
 
 @pytest.mark.parametrize("wrong", ["gateway:9091", "http://me:hidden@gateway", "ftp://gateway", "http://gateway:x"])

@@ -37,7 +37,9 @@ def test_every_command_has_the_common_options_and_repository() -> None:
 
 def test_braces_are_escaped() -> None:
     """Borg expands placeholders such as ``{now}`` in names and comments."""
-    argv = borg_command.create_archive(REPOSITORY, "a{now}", file_name="f", comment="{hostname} {{x}}", command=["true"])
+    argv = borg_command.create_archive(
+        REPOSITORY, "a{now}", file_name="f", comment="{hostname} {{x}}", command=["true"]
+    )
     assert argv[argv.index("--comment") + 1] == "{{hostname}} {{{{x}}}}"
     assert f"{REPOSITORY.url}::a{{{{now}}}}" in argv
     assert borg_command.delete(REPOSITORY, ["{a}", "{b}"])[-2:] == [f"{REPOSITORY.url}::{{{{a}}}}", "{{b}}"]

@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common import errors
 from drkit.common.redaction import register_secret
-from drkit.vault.borg_outcome import interpret, read_log, succeeded
+from drkit.vault.borg_command import read_log, succeeded, translate_error
 
 
 @pytest.mark.parametrize(
@@ -27,8 +27,8 @@ from drkit.vault.borg_outcome import interpret, read_log, succeeded
         (64, errors.VaultRolledBack),
         (70, errors.VaultLocked),
         (73, errors.VaultLocked),
-        (80, errors.ConnectionCut),
-        (81, errors.ConnectionCut),
+        (80, errors.VaultConnectionLost),
+        (81, errors.VaultConnectionLost),
         (90, errors.VerificationFailed),
         (99, errors.VerificationFailed),
         (2, errors.DrkitError),
@@ -36,7 +36,7 @@ from drkit.vault.borg_outcome import interpret, read_log, succeeded
     ],
 )
 def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: type[errors.DrkitError]) -> None:
-    outcome = interpret("databases", "ssh://box/./db", status, "last words")
+    outcome = translate_error("databases", "ssh://box/./db", status, "last words")
     assert type(outcome) is error
     assert "vault databases (ssh://box/./db)" in outcome.message
     assert "last words" in outcome.message
@@ -51,20 +51,20 @@ def test_exit_status_maps_to_an_error_that_names_the_vault(status: int, error: t
         ("Remote: ssh: connect to host box port 23: Connection refused", errors.VaultUnreachable),
         ("Remote: ssh: Could not resolve hostname box", errors.VaultUnreachable),
         ("Remote: kex_exchange_identification: read: reset", errors.VaultUnreachable),
-        ("Connection closed by remote host", errors.ConnectionCut),
+        ("Connection closed by remote host", errors.VaultConnectionLost),
         ("OSError: [Errno 28] No space left on device", errors.VaultFull),
         ("Remote: OSError: [Errno 122] Disk quota exceeded", errors.VaultFull),
     ],
 )
 def test_ssh_message_decides_the_error_for_a_closed_connection(words: str, error: type[errors.DrkitError]) -> None:
     record = json.dumps({"type": "log_message", "message": words, "name": "borg.logger"})
-    assert type(interpret("databases", "url", 81, record)) is error
-    assert type(interpret("databases", "url", 81, words)) is error
+    assert type(translate_error("databases", "url", 81, record)) is error
+    assert type(translate_error("databases", "url", 81, words)) is error
 
 
 def test_full_disk_takes_precedence_over_exit_status() -> None:
     """A full remote disk would otherwise look like a corrupt vault."""
-    assert type(interpret("databases", "url", 99, "No space left on device")) is errors.VaultFull
+    assert type(translate_error("databases", "url", 99, "No space left on device")) is errors.VaultFull
 
 
 def test_warnings_count_as_success() -> None:
@@ -93,31 +93,31 @@ def test_log_keeps_messages_and_non_json_lines() -> None:
 
 def test_secrets_in_borg_output_are_masked() -> None:
     register_secret("correct horse")
-    assert "correct horse" not in interpret("databases", "url", 2, "bad: correct horse").message
+    assert "correct horse" not in translate_error("databases", "url", 2, "bad: correct horse").message
 
 
 def test_full_local_disk_is_not_a_full_vault() -> None:
     """Pruning the vault would free no space for Borg's cache."""
     stderr = "OSError: [Errno 28] No space left on device: '/var/lib/drkit/drkit/borg/.cache/borg/ab/txn.tmp'"
-    outcome = interpret("databases", "ssh://box/./db", 2, stderr)
+    outcome = translate_error("databases", "ssh://box/./db", 2, stderr)
     assert (type(outcome), outcome.message.partition("\n")[0][:27]) == (
         errors.PreflightFailed,
         "this machine's disk is full",
     )
     remote = "Remote: OSError: [Errno 28] No space left on device: '/home/db/data/0/17'"
-    assert type(interpret("databases", "ssh://box/./db", 2, remote)) is errors.VaultFull
+    assert type(translate_error("databases", "ssh://box/./db", 2, remote)) is errors.VaultFull
 
 
 def test_a_full_local_disk_is_recognised_without_a_file_name() -> None:
     """A failed write() names no file, and the advice to prune would cost good backups."""
     stderr = "Local Exception\nOSError: [Errno 28] No space left on device"
-    assert type(interpret("databases", "ssh://box/./db", 2, stderr)) is errors.PreflightFailed
-    assert type(interpret("databases", "/mnt/db", 2, stderr, own_disk_full=True)) is errors.PreflightFailed
-    assert type(interpret("databases", "/mnt/db", 2, stderr)) is errors.VaultFull
+    assert type(translate_error("databases", "ssh://box/./db", 2, stderr)) is errors.PreflightFailed
+    assert type(translate_error("databases", "/mnt/db", 2, stderr, local_disk_full=True)) is errors.PreflightFailed
+    assert type(translate_error("databases", "/mnt/db", 2, stderr)) is errors.VaultFull
     remote = "Remote: OSError: [Errno 28] No space left on device"
-    assert type(interpret("databases", "ssh://box/./db", 2, remote, own_disk_full=True)) is errors.VaultFull
+    assert type(translate_error("databases", "ssh://box/./db", 2, remote, local_disk_full=True)) is errors.VaultFull
 
 
 def test_empty_remote_directory_is_recognized_with_borg_1_4_0() -> None:
     log = "/srv/vault is not a valid repository. Check repo config."
-    assert type(interpret("databases", "url", 2, log)) is errors.NoRepository
+    assert type(translate_error("databases", "url", 2, log)) is errors.NoRepository

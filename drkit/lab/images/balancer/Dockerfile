@@ -1,4 +1,4 @@
-# The load balancer: HAProxy, with the configuration that drkit/lab/haproxy_config.py writes.
+# The load balancer: HAProxy, with the configuration that drkit/lab/routing_config.py writes.
 ARG BASE
 FROM ${BASE}
 RUN apt-get update \

@@ -1,4 +1,4 @@
-# The lab's DNS server: dnsmasq, with the files that drkit/lab/dnsmasq.py writes.
+# The lab's DNS server: dnsmasq, with the files that drkit/lab/routing_config.py writes.
 ARG BASE
 FROM ${BASE}
 RUN apt-get update \

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import UsageError
-from drkit.drill.judge.judge import judge_record
-from drkit.drill.judge.record_file import judge_file
+from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import FORMAT, BeginEntry, InstanceRows, ProbeResult, Recorder, to_line
 from drkit.drill.verdict import INVALID, KEPT
 from tests.unit.drill.judge.record_edits import page_drill

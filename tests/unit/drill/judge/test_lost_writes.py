@@ -8,7 +8,7 @@ import pytest
 
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows, ProbeResult
-from drkit.drill.report import wording
+from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
 from tests.unit.drill.judge.record_edits import edit_entries, edit_requests, has_note, has_reason, page_drill
@@ -202,8 +202,8 @@ def test_report_does_not_rule_out_loss_without_a_primary() -> None:
     drill.instance(FIRST, "replica", missing=[3]).instance(SECOND, "replica", missing=[3])
     verdict = judge_record(drill.entries())
     assert verdict.ledgers[0].unchecked == ("primary",)
-    assert "none known to be lost" in wording.describe_ledger(verdict.ledgers[0])
-    assert "lost" not in wording.verdict_headline(verdict)
+    assert "none known to be lost" in verdict_text.describe_ledger(verdict.ledgers[0])
+    assert "lost" not in verdict_text.verdict_headline(verdict)
 
 
 def test_duplicate_write_without_timeline_invalidates_run() -> None:

@@ -11,11 +11,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from drkit.common.errors import UsageError
-from drkit.drill import record
-from drkit.drill.judge.judge import judge_record
-from drkit.drill.judge.record_file import judge_file
+from drkit.drill import history, record
+from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import MAX_LINE_BYTES, ClusterEvent, EndEntry, FaultPhase, ProbeResult, from_line, to_line
-from drkit.drill.report import report_files
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
 from drkit.drill.verdict import INVALID, KEPT
 from tests.unit.drill.judge.record_edits import PAGE, edit_entries, edit_requests, has_reason, page_drill
@@ -80,8 +78,8 @@ def test_any_field_value_gives_safe_report_or_usage_error(
         verdict = judge_file(path)
     except UsageError:
         return
-    written = report_files.write_reports(path, verdict)
-    assert report_files.read_verdict(written.verdict) == verdict
+    written = history.write_reports(path, verdict)
+    assert history.read_verdict(written.verdict) == verdict
     assert "<script" not in written.page.read_text()
     assert not {"NaN", "Infinity"} & set(written.verdict.read_text().replace(",", " ").split())
 
@@ -104,7 +102,7 @@ def test_unparsable_line_is_skipped(tmp_path: Path, line: bytes) -> None:
     path.write_bytes(path.read_bytes() + line + b"\n")
     verdict = judge_file(path)
     assert verdict.outcome == KEPT
-    report_files.write_reports(path, verdict)
+    history.write_reports(path, verdict)
 
 
 def test_unknown_requirement_is_rejected(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import PATCHES_CHECKED
-from drkit.drill.report import wording
+from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
 from tests.unit.drill.judge.record_edits import has_note, has_reason, page_drill
@@ -23,13 +23,15 @@ LOST = "Deployment kube-system/coredns (spec.replicas)"
         ({"declared": "two"}, KEPT, ""),
     ],
 )
-def test_lost_patch_fails_drill_and_failed_check_invalidates_it(details: dict[str, str], outcome: str, message: str) -> None:
+def test_lost_patch_fails_drill_and_failed_check_invalidates_it(
+    details: dict[str, str], outcome: str, message: str
+) -> None:
     drill = page_drill().requiring(PATCHES_KEPT).event(30.0, PATCHES_CHECKED, "patches", **details)
     verdict = judge_record(drill.entries())
     assert verdict.outcome == outcome
     assert not message or has_reason(verdict, message)
     (requirement,) = (
-        requirement for requirement in wording.list_requirements(verdict) if requirement.name == PATCHES_KEPT
+        requirement for requirement in verdict_text.list_requirements(verdict) if requirement.name == PATCHES_KEPT
     )
     assert requirement.met is (outcome == KEPT)
 

@@ -44,7 +44,9 @@ def test_skipped_requests_are_counted_and_noted() -> None:
 def test_waiting_for_busy_session_counts_as_latency() -> None:
     """Ignoring the skipped requests would understate latency (coordinated omission)."""
     session = _session(judge_record(_busy_session_entries(latency=1.2)))
-    assert session.latency_p50 == pytest.approx(1.7), "the response to the next request, half a second before it was due"
+    assert session.latency_p50 == pytest.approx(1.7), (
+        "the response to the next request, half a second before it was due"
+    )
     assert session.latency_p99 == pytest.approx(2.2)
 
 

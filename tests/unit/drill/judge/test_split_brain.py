@@ -98,7 +98,11 @@ def _brute_force_split_brain(writes: list[WriteAttempt]) -> bool:
     def before(first: WriteAttempt, second: WriteAttempt) -> bool:
         return first.at <= second.sent
 
-    behind = any(before(first, second) and (second.timeline or 0) < (first.timeline or 0) for first in writes for second in writes)
+    behind = any(
+        before(first, second) and (second.timeline or 0) < (first.timeline or 0)
+        for first in writes
+        for second in writes
+    )
     alternating = any(
         first.server == three.server != second.server
         and first.timeline == second.timeline == three.timeline

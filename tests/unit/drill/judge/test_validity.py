@@ -120,7 +120,9 @@ def test_record_without_end_is_invalid() -> None:
 @pytest.mark.parametrize("outcome", [INTERRUPTED, BROKEN])
 def test_interrupted_or_failed_drill_is_invalid(outcome: str) -> None:
     verdict = judge_record(
-        edit_entries(page_drill().entries(), EndEntry, lambda entry: replace(entry, outcome=outcome, message="by a signal"))
+        edit_entries(
+            page_drill().entries(), EndEntry, lambda entry: replace(entry, outcome=outcome, message="by a signal")
+        )
     )
     assert verdict.reasons == (f"the drill was {outcome}: by a signal",)
 

@@ -120,7 +120,9 @@ def test_missing_final_health_check_invalidates_run() -> None:
     assert judge_record(entries).outcome == INVALID
 
 
-@pytest.mark.parametrize(("share", "expected"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.75, 3.0), (0.99, 4.0), (1.0, 4.0)])
+@pytest.mark.parametrize(
+    ("share", "expected"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.75, 3.0), (0.99, 4.0), (1.0, 4.0)]
+)
 def test_percentile_uses_nearest_rank(share: float, expected: float) -> None:
     assert percentile([1.0, 2.0, 3.0, 4.0], share) == expected
     assert percentile([], share) == 0.0

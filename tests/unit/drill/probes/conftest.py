@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.drill.probes.write_ledger import DATABASE, SETUP_STATEMENTS, TABLE
+from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS, TABLE
 from drkit.lab import postgres
-from drkit.lab.workload.templates import generate_certificate
-from drkit.postgres.programs import unprivileged
+from drkit.lab.workload.artifacts import generate_certificate
+from drkit.postgres.programs import unprivileged_user
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +29,7 @@ def tls(lab_directory: Path) -> tuple[Path, Path]:
     for file, content in zip(files, generate_certificate([TLS_NAME]), strict=True):
         file.write_text(content)
         file.chmod(0o600)
-        if (user := unprivileged()) is not None:
+        if (user := unprivileged_user()) is not None:
             shutil.chown(file, user)
     return files
 
@@ -40,7 +40,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
     directory = lab_directory / "probed"
     directory.mkdir()
     settings = {"ssl": "on", "ssl_cert_file": str(tls[0]), "ssl_key_file": str(tls[1]), "max_connections": "300"}
-    with postgres.server(directory, settings=settings) as running:
+    with postgres.run_postgres(directory, settings=settings) as running:
         with running.dsn("postgres").connect() as connection:
             connection.execute(f"create database {DATABASE}")
         with running.dsn(DATABASE).connect() as connection:

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from drkit.common import process
-from drkit.drill.probes.write_ledger import DATABASE
+from drkit.drill.probes.probe_database import DATABASE
 from drkit.lab.ports import free_port
 from drkit.postgres.connection import Dsn, libpq_environment
-from drkit.postgres.programs import unprivileged, wait_until_ready
+from drkit.postgres.programs import unprivileged_user, wait_until_ready
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def standby(server: LabPostgres, home: Path) -> Iterator[Dsn]:
     """Run a standby in the new directory ``home``, and yield a superuser DSN for its probe database."""
     home.mkdir()
-    user = unprivileged()
+    user = unprivileged_user()
     if user is not None:
         shutil.chown(home, user)
     data, port = home / "data", free_port()

@@ -134,8 +134,12 @@ def test_session_timeout_is_an_outage(tmp_path: Path) -> None:
         ):
             await probe_run.wait_for_outcome(OK, 10)
             slow.seconds = None
-            await probe_run.until(lambda: [result for result in probe_run.results(session=True) if result.outcome != OK])
-            await probe_run.until(lambda: [result for result in probe_run.results(session=False) if result.outcome != OK])
+            await probe_run.until(
+                lambda: [result for result in probe_run.results(session=True) if result.outcome != OK]
+            )
+            await probe_run.until(
+                lambda: [result for result in probe_run.results(session=False) if result.outcome != OK]
+            )
             slow.seconds = 0.01
             await probe_run.wait_for_outcome(OK, 10)
 

@@ -131,7 +131,10 @@ def test_connection_close_header_is_honored(tmp_path: Path) -> None:
         await reader.read()  # wait for the client to close
 
     async def scenario() -> list[ProbeResult]:
-        async with Target(announcing) as target, run_probes(tmp_path / "record", {"p": http_client(target)}) as probe_run:
+        async with (
+            Target(announcing) as target,
+            run_probes(tmp_path / "record", {"p": http_client(target)}) as probe_run,
+        ):
             await probe_run.wait_for_outcome(OK, 10)
         return probe_run.results()
 

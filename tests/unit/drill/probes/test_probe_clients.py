@@ -30,7 +30,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
 from drkit.drill.record import FAILED, OK, UNKNOWN
-from drkit.lab.workload.templates import generate_certificate
+from drkit.lab.workload.artifacts import generate_certificate
 from tests.unit.drill.probes import fake_servers
 from tests.unit.drill.probes.fake_servers import ERROR, SILENT, TRUNCATED, DnsOverUdp, Target
 from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
@@ -86,7 +86,9 @@ class ProbeClientSuite(ABC):
                     assert (result.outcome, result.message) == (OK, "")
                     assert result.due <= result.sent <= result.at
                 if isinstance(target, Target):
-                    assert target.connections == len(probe_run.results(session=False)) + 1, "plus one persistent connection"
+                    assert target.connections == len(probe_run.results(session=False)) + 1, (
+                        "plus one persistent connection"
+                    )
 
         asyncio.run(scenario())
 

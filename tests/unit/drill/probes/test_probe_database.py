@@ -8,8 +8,8 @@ import psycopg
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
-from drkit.drill import probe_database
-from drkit.drill.probes.write_ledger import DATABASE, TABLE
+from drkit.drill.probes import probe_database
+from drkit.drill.probes.probe_database import DATABASE, TABLE
 from tests.lab.fake_pod import LocalPod
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import ProberFailed
+from drkit.drill.probes.probe_database import DATABASE, TABLE
 from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
-from drkit.drill.probes.write_ledger import DATABASE, TABLE
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
 from tests.lab.processes import command_line, environment, is_alive

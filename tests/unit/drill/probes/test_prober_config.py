@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, ExecPlugin, KubeCredentials
 from drkit.drill.probes.probe_client import LocalProberError, RequestFailed, failure_reason, sanitize_reason
+from drkit.drill.probes.probe_database import compact_rows
 from drkit.drill.probes.prober_config import (
     ConfiguredProbe,
     ControlRequest,
@@ -27,7 +28,6 @@ from drkit.drill.probes.prober_config import (
     config_from_json,
     config_secrets,
 )
-from drkit.drill.probes.write_ledger import compact_rows
 from drkit.drill.resolved_scenario import Probe
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ import psycopg
 import pytest
 
 from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
+from drkit.drill.probes.probe_database import DATABASE, TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
 from drkit.drill.probes.sql_clients import APPLICATION_NAME, create_sql_read_client, create_sql_write_client
-from drkit.drill.probes.write_ledger import DATABASE, TABLE
 from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN
 from tests.lab.waiting import until
 from tests.unit.drill.probes.conftest import TLS_NAME
@@ -69,7 +69,10 @@ def test_write_interrupted_by_server_crash_is_unknown(probe_server: LabPostgres,
     async def scenario() -> list[ProbeResult]:
         async with run_probes(tmp_path / "record", {PROBE: kind}, every=0.2, timeout=20.0) as probe_run:
             await probe_run.wait_for_outcome(OK)
-            with psycopg.connect(probe_server.address(DATABASE)) as blocker, probe_server.dsn(DATABASE).connect() as observer:
+            with (
+                psycopg.connect(probe_server.address(DATABASE)) as blocker,
+                probe_server.dsn(DATABASE).connect() as observer,
+            ):
                 blocker.execute(f"lock table {TABLE} in exclusive mode")
                 await probe_run.until(lambda: len(blocked_pids(observer)) >= 3)
                 os.kill(blocked_pids(observer)[0], signal.SIGKILL)  # triggers crash recovery

@@ -80,7 +80,9 @@ def test_refusing_target_is_not_reported_as_broken_tunnel(node: SshNode, tmp_pat
 
 
 def test_tunnel_uses_first_reachable_node(node: SshNode, borg_server: BorgServer) -> None:
-    silent = SshNode("w2", "127.0.0.1", SshConfig(user=USER, key=borg_server.key, known_hosts=borg_server.known_hosts, port=1))
+    silent = SshNode(
+        "w2", "127.0.0.1", SshConfig(user=USER, key=borg_server.key, known_hosts=borg_server.known_hosts, port=1)
+    )
     with EchoServer() as target, TunnelPool() as tunnels:
         tunnels.open("db", [silent, node], *target.address)
         assert tunnels.addresses["db"] is not None

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import SourceFailed
-from drkit.drill.probes.write_ledger import DATABASE, TABLE, LedgerInstance, read_all_instances
+from drkit.drill import preconditions
+from drkit.drill.probes.probe_database import DATABASE, TABLE, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
-from drkit.drill.safety import collect_preconditions
 from drkit.postgres.connection import Dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.drill.probes.write_ledger import InstanceAccess
+    from drkit.drill.probes.probe_database import InstanceAccess
     from drkit.lab.postgres import LabPostgres
     from drkit.postgres.sql_session import ManagedSession
 
@@ -57,13 +57,13 @@ def access(request: pytest.FixtureRequest, probe_server: LabPostgres, lab_direct
 def test_replica_that_is_not_streaming_is_reported(
     server: LabPostgres, replica: Dsn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(collect_preconditions, "_CATCH_UP_SECONDS", 5.0)
-    monkeypatch.setattr(collect_preconditions, "_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(preconditions, "_CATCH_UP_SECONDS", 5.0)
+    monkeypatch.setattr(preconditions, "_POLL_SECONDS", 0.05)
     primary = by_dsn(server.dsn("postgres"))
     assert replica.display_name
-    assert collect_preconditions.lagging_replicas(primary, ["walreceiver"]) == []
-    monkeypatch.setattr(collect_preconditions, "_CATCH_UP_SECONDS", 0.0)
-    assert collect_preconditions.lagging_replicas(primary, ["walreceiver", "main-db-3"]) == ["main-db-3"]
+    assert preconditions.lagging_replicas(primary, ["walreceiver"]) == []
+    monkeypatch.setattr(preconditions, "_CATCH_UP_SECONDS", 0.0)
+    assert preconditions.lagging_replicas(primary, ["walreceiver", "main-db-3"]) == ["main-db-3"]
 
 
 def test_ranges_and_duplicates_are_read_per_run_and_probe(

@@ -11,7 +11,7 @@ import pytest
 from junitparser import Error, Failure, JUnitXml, Skipped
 from junitparser import TestCase as Case
 
-from drkit.drill.report import report_files
+from drkit.drill import history
 from drkit.drill.report.verdict_text import SkippedScenario
 from drkit.drill.verdict import KEPT
 from tests.unit.drill.report import example
@@ -65,7 +65,7 @@ def _results(xml: str, kind: type[Error | Failure | Skipped]) -> list[str]:
 
 @pytest.mark.parametrize("verdict", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
 def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
-    root = ET.fromstring(report_files.render_junit([verdict, verdict], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
+    root = ET.fromstring(history.render_junit([verdict, verdict], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
     _check_schema(root)
     suites = root.findall("testsuite")
     for suite in suites:
@@ -77,7 +77,7 @@ def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
 
 
 def test_each_requirement_is_a_test_case() -> None:
-    assert [case.name for case in _cases(report_files.render_junit([example.kept()]))] == [
+    assert [case.name for case in _cases(history.render_junit([example.kept()]))] == [
         "the drill as a whole",
         "page/docfast.example within 15 s",
         "sql-write/main-db within 40 s",
@@ -91,27 +91,27 @@ def test_each_requirement_is_a_test_case() -> None:
 
 
 def test_unmet_requirements_are_failures() -> None:
-    exceeded, lost = report_files.render_junit([example.exceeded()]), report_files.render_junit([example.lost()])
+    exceeded, lost = history.render_junit([example.exceeded()]), history.render_junit([example.lost()])
     assert _results(exceeded, Failure) == ["the drill as a whole", "page/docfast.example within 10 s"]
     assert _results(lost, Failure) == ["the drill as a whole", "no acknowledged write lost"]
     assert 'message="14.2 ± 0.1 s, exceeded by 4.2 s"' in exceeded
 
 
 def test_invalid_drill_is_an_error_with_skipped_cases() -> None:
-    xml = report_files.render_junit([example.invalid()])
+    xml = history.render_junit([example.invalid()])
     assert _results(xml, Error) == ["the drill as a whole"]
     assert len(_results(xml, Skipped)) == len(_cases(xml)) - 1
 
 
 def test_failing_verdict_fails_even_without_requirements() -> None:
     for verdict in (example.exceeded(), example.lost(), example.invalid()):
-        xml = report_files.render_junit([replace(verdict, expect=(), hold=(), series=())])
+        xml = history.render_junit([replace(verdict, expect=(), hold=(), series=())])
         assert _results(xml, Failure) + _results(xml, Error)
-    assert not _results(report_files.render_junit([replace(example.kept(), outcome=KEPT)]), Failure)
+    assert not _results(history.render_junit([replace(example.kept(), outcome=KEPT)]), Failure)
 
 
 def test_scenario_that_did_not_run_is_an_error() -> None:
-    assert _results(report_files.render_junit([], [SkippedScenario("disk-full", "no verified backup")]), Error) == [
+    assert _results(history.render_junit([], [SkippedScenario("disk-full", "no verified backup")]), Error) == [
         "the drill as a whole"
     ]
 
@@ -126,7 +126,7 @@ def test_markup_and_control_characters_are_escaped() -> None:
         series=(replace(verdict.series[0], probe=EVIL, beyond=1.0),),
         ledgers=(replace(verdict.ledgers[0], probe=EVIL, two_primaries=EVIL),),
     )
-    xml = report_files.render_junit([evil], [SkippedScenario(EVIL, EVIL)])
+    xml = history.render_junit([evil], [SkippedScenario(EVIL, EVIL)])
     _check_schema(ET.fromstring(xml))  # noqa: S314 - our own XML
     assert "\x1b" not in xml
     assert any("<script>alert(1)</script>&" in str(case.name) for case in _cases(xml))

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.drill import record
+from drkit.drill import history, record
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.report import report_files, trend, wording
+from drkit.drill.report import trend, verdict_text
 from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import INVALID, KEPT, Verdict
 from tests import html_checks
@@ -113,7 +113,7 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     path = tmp_path / f"{example.RUN}.jsonl"
     path.write_bytes(b"".join(map(record.to_line, example.entries())))
     verdict = example.lost()
-    written = report_files.write_reports(path, verdict)
+    written = history.write_reports(path, verdict)
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
@@ -121,8 +121,8 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
         f"{example.RUN}.verdict.json",
     ]
     assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page, written.junit))
-    assert report_files.read_verdict(written.verdict) == verdict
-    document = json.loads(json.dumps(report_files.verdict_json(verdict, written)))
+    assert history.read_verdict(written.verdict) == verdict
+    document = json.loads(json.dumps(history.verdict_json(verdict, written)))
     assert document["files"]["page"] == str(written.page)
     assert (document["outcome"], document["exit_code"]) == ("lost", 21)
     assert "77 of 1500" in written.page.read_text(encoding="utf-8")
@@ -135,14 +135,12 @@ def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> No
     (tmp_path / "odd.verdict.json").write_text(
         json.dumps({**example.kept().as_json(), "outcome": "fine"}), encoding="utf-8"
     )
-    verdicts, errors = report_files.read_verdicts(tmp_path)
+    verdicts, errors = history.read_verdicts(tmp_path)
     assert len(verdicts) == 13
     assert [error.split(" has no verdict")[0] for error in errors] == ["cut.verdict.json", "odd.verdict.json"]
-    page = report_files.write_trend(tmp_path, trend.build_trend(example.SCENARIO, verdicts))
+    page = history.write_trend(tmp_path, trend.build_trend(example.SCENARIO, verdicts))
     assert page.name == "worker-with-primary-down.trend.html"
-    as_json, xml = report_files.write_suite(
-        tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts))
-    )
+    as_json, xml = history.write_suite(tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts)))
     assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
     assert xml.name == "20261122T024500Z-nightly.junit.xml"
 
@@ -151,9 +149,9 @@ def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None
     builder = record_builder.typical_drill()
     path = builder.write(tmp_path / "20261122T024500Z-worker-down.jsonl")
     verdict = judge_record(record.read_record(path))
-    written = report_files.write_reports(path, verdict)
-    assert report_files.read_verdict(written.verdict) == verdict
-    assert [(requirement.name, requirement.met) for requirement in wording.list_requirements(verdict)][-3:] == [
+    written = history.write_reports(path, verdict)
+    assert history.read_verdict(written.verdict) == verdict
+    assert [(requirement.name, requirement.met) for requirement in verdict_text.list_requirements(verdict)][-3:] == [
         ("promoted", True),
         ("no acknowledged write lost", True),
         ("one primary", True),
@@ -168,7 +166,7 @@ def test_unfinished_outage_is_never_reported_as_passing() -> None:
     verdict = judge_record(
         record_builder.RecordBuilder().probe("page/a", "http", every=0.1, window=15, outages=[(55, 5)]).entries()
     )
-    assert wording.verdict_headline(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
-    assert wording.format_margin(verdict.series[0]) == "ongoing at the end"
-    assert not wording.list_requirements(verdict)[0].met
+    assert verdict_text.verdict_headline(verdict) == "exceeded: page/a was down for 4.9 ± 0.1 s, ongoing"
+    assert verdict_text.format_margin(verdict.series[0]) == "ongoing at the end"
+    assert not verdict_text.list_requirements(verdict)[0].met
     assert not trend.build_trend(verdict.scenario, [verdict]).lines[0].points[0].within_window

@@ -117,9 +117,7 @@ def test_charts_have_accessible_titles() -> None:
         ids = {element.get("id") for element in chart.iter() if element.get("id")}
         assert set(str(chart.get("aria-labelledby")).split()) <= ids
         shapes = [
-            element
-            for element in chart.iter("g")
-            if str(element.get("class")).split()[0] in {"strip", "seen", "piece"}
+            element for element in chart.iter("g") if str(element.get("class")).split()[0] in {"strip", "seen", "piece"}
         ]
         shapes += [element for element in chart.iter("rect") if element.get("class") == "outage"]
         assert shapes

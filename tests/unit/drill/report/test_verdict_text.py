@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.drill.report import verdict_text, wording
+from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
 from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
 from tests.unit.drill.report import example
@@ -69,7 +69,7 @@ def test_unmet_expectation_is_reported() -> None:
 def test_unchecked_writes_are_not_reported_as_safe() -> None:
     verdict = example.kept()
     ledger = replace(verdict.ledgers[0], unchecked=("main-db-1",))
-    assert "none of" not in wording.verdict_headline(replace(verdict, ledgers=(ledger,)))
+    assert "none of" not in verdict_text.verdict_headline(replace(verdict, ledgers=(ledger,)))
 
 
 def test_control_characters_are_escaped() -> None:
@@ -85,7 +85,7 @@ def test_control_characters_are_escaped() -> None:
 
 @given(st.sets(st.integers(0, 200)))
 def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
-    summary = wording.format_rows(sorted(rows))
+    summary = verdict_text.format_rows(sorted(rows))
     listed, _, remainder = summary.partition(" and ")
     count = 0
     for span in filter(None, listed.split(", ")):

@@ -12,12 +12,11 @@ import pytest
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease
-from drkit.cluster.nodes.connect import LocalNode
+from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import VaultUnreachable
 from drkit.drill.cluster_health import DEPLOYMENT, NODE, POOLER
-from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.drill.safety.collect_preconditions import (
+from drkit.drill.preconditions import (
     BACKUP_LIMIT,
     affected_hosts,
     asynchronous_clusters,
@@ -29,7 +28,8 @@ from drkit.drill.safety.collect_preconditions import (
     unfinished_restores,
     verified_backup_age,
 )
-from drkit.drill.safety.refusals import BackupAge, EtcdMemberHealth, Preconditions, find_refusals
+from drkit.drill.refusals import BackupAge, EtcdMemberHealth, Preconditions, find_refusals
+from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.points.catalog import Catalog
 from drkit.restore.objects.suspend_workloads import suspend
 from tests.contract.api_server import MemoryApi, memory_api, resource
@@ -64,7 +64,10 @@ def test_unverified_newer_point_is_ignored() -> None:
 
 def test_partially_verified_point_counts_only_for_verified_sources() -> None:
     both = [source(), source("database/other")]
-    old, new = point(NOON - 9 * HOUR, both, verified="checksums"), point(NOON, both, verified="restored", verified_indexes=(0,))
+    old, new = (
+        point(NOON - 9 * HOUR, both, verified="checksums"),
+        point(NOON, both, verified="restored", verified_indexes=(0,)),
+    )
     assert verified_backup_age(make_catalog(old, new), None).created == NOON - 9 * HOUR
     assert "database/other has no verified recovery point" in verified_backup_age(make_catalog(new), None).error
 
@@ -306,7 +309,9 @@ def test_watchdog_address_is_resolved_to_node_name(api_server: MemoryApi, watchd
     addresses = [{"type": "InternalIP", "address": "10.0.0.3"}, {"type": "ExternalIP", "address": "198.51.100.3"}]
     node = {"metadata": {"name": "w1"}, "status": {"addresses": addresses}}
     assert (
-        collect_for_test(api_server, DrillsConfig(watchdog=watchdog), forbidden_catalog, lab=True, nodes=[node]).watchdog
+        collect_for_test(
+            api_server, DrillsConfig(watchdog=watchdog), forbidden_catalog, lab=True, nodes=[node]
+        ).watchdog
         == "w1"
     )
     assert (
@@ -320,7 +325,9 @@ def test_own_lease_is_not_a_conflict(api_server: MemoryApi) -> None:
         connect(api_server.access, FAIL_FAST_LIMITS), "drill", timing=LeaseTiming(poll_interval=0.02)
     ) as lease:
         assert (
-            collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True, holder=lease.identity).lease_holder
+            collect_for_test(
+                api_server, DrillsConfig(), forbidden_catalog, lab=True, holder=lease.identity
+            ).lease_holder
             is None
         )
         other = collect_for_test(api_server, DrillsConfig(), forbidden_catalog, lab=True).lease_holder

@@ -15,8 +15,7 @@ from drkit.common.config.time_formats import parse_daily_window
 from drkit.common.errors import UsageError
 from drkit.drill.cluster_health import HealthProblem
 from drkit.drill.faults.fault import FaultAssessment
-from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
-from drkit.drill.safety.refusals import (
+from drkit.drill.refusals import (
     ALL,
     ASYNCHRONOUS,
     BUDGET,
@@ -32,6 +31,7 @@ from drkit.drill.safety.refusals import (
     find_refusals,
     overridden_refusals,
 )
+from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, PROMOTED, SQL_WRITE, Drill, Injection, Probe
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 SERVERS = tuple(EtcdMemberHealth(f"s{number}", healthy=True) for number in (1, 2, 3))

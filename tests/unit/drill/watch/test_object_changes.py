@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
-from drkit.drill.watch.object_changes import (
+from drkit.drill.object_changes import (
     REMOVED,
     ClusterChange,
     EndpointView,

@@ -14,10 +14,9 @@ from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import ProviderFailed
-from drkit.drill import record
+from drkit.drill import cluster_watcher, record
+from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
-from drkit.drill.watch import watcher
-from drkit.drill.watch.watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
 from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.lab.waiting import until
@@ -122,14 +121,14 @@ def test_interrupted_watch_resumes_and_reports_missed_changes(api: MemoryApi, tm
         with api.lock:  # change the node without a watch event
             api.objects[NODES.path] = [node(ready=False)]
         event = log.wait(record.NODE_NOT_READY)
-        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - started + watcher.PING_SECONDS + 1
+        assert 0 < float(event.details[record.WITHIN]) < time.monotonic() - started + cluster_watcher.PING_SECONDS + 1
 
 
 def test_unresponsive_api_is_reported_lost_and_recovered(
     api: MemoryApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watcher, "SILENCE_SECONDS", 1.0)
-    monkeypatch.setattr(watcher, "PING_SECONDS", 0.1)
+    monkeypatch.setattr(cluster_watcher, "SILENCE_SECONDS", 1.0)
+    monkeypatch.setattr(cluster_watcher, "PING_SECONDS", 0.1)
     with run_watcher(tmp_path, [api]) as log:
         until(lambda: len(api.watches) == len(WATCHED_KINDS))  # the change below sends no watch event
         api.responsive.clear()
@@ -148,8 +147,8 @@ def test_unresponsive_api_is_reported_lost_and_recovered(
 
 
 def test_watch_fails_over_to_another_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watcher, "SILENCE_SECONDS", 1.0)
-    monkeypatch.setattr(watcher, "PING_SECONDS", 0.1)
+    monkeypatch.setattr(cluster_watcher, "SILENCE_SECONDS", 1.0)
+    monkeypatch.setattr(cluster_watcher, "PING_SECONDS", 0.1)
     with ExitStack() as stack:
         both = [add_watched_kinds(stack.enter_context(memory_api())) for _ in range(2)]
         for server in both:

@@ -1,1 +1,0 @@
-"""Continuous archiving of PostgreSQL: the WAL archiver, base backups, and recovery to a point in time."""

@@ -1,0 +1,413 @@
+"""One run of ``drkit verify``. All problems are collected, so one damaged archive cannot hide another."""
+
+from __future__ import annotations
+
+import json
+from contextlib import contextmanager, nullcontext
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from drkit.backup import verify_results
+from drkit.backup.verify_deep import (
+    DEFAULT_MAJOR,
+    dumps_from_same_server,
+    is_role_dump,
+    restore_to_scratch,
+    verify_contents,
+)
+from drkit.backup.verify_results import VerifyResult, VerifyResults
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import DATABASES
+from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.streams import MemoryStream
+from drkit.points import archive_names, signing
+from drkit.points.archive_reader import discard, stream_archive
+from drkit.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
+from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode_descriptor, encode_verification
+from drkit.points.missing_archives import find_missing_archives, read_all_recorded_archives
+from drkit.points.wal_archive import WalArchive
+from drkit.postgres import programs
+from drkit.postgres.scratch import start
+from drkit.vault.vault import unconfigured_vault_error
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from drkit.backup.verify_deep import ContentReport
+    from drkit.cluster.kube.api import KubeApi
+    from drkit.common.clock import Clock
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter, Task
+    from drkit.points.catalog import Catalog
+    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.points.point import Point
+    from drkit.points.selection import RecoverySet, SelectedSource
+    from drkit.points.signing import Verifier
+    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.vault.vault import Vault
+
+
+class VerifyRun:
+    """One verification over the configured vaults, or over ``from_vault`` alone.
+
+    Create it before reading the catalog. Otherwise a backup that ends in between would be recorded but not listed.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        vaults: Mapping[str, Vault],
+        verifier: Verifier,
+        clock: Clock,
+        reporter: Reporter,
+        *,
+        from_vault: str = "",
+    ) -> None:
+        self._config = config
+        self._vaults = vaults
+        self._verifier = verifier
+        self._clock = clock
+        self._reporter = reporter
+        self._recorded = read_all_recorded_archives(vaults, config.cluster.name)
+        self.findings = VerifyResults()
+        self.access_errors: list[DrkitError] = []
+        """The errors of vaults that could not be checked while others could."""
+        self._tolerated_problems = 0
+        """The number of problems that do not prevent a complete restore of any point."""
+        self._descriptors: dict[str, Descriptor | None] = {}
+        self._from_vault = from_vault
+        self._selected_vaults = [from_vault] if from_vault else list(vaults)
+        self._intact: dict[tuple[str, str], bool] = {}
+        """The outcome for each vault and archive that this run has read."""
+        self._suspect_vaults: set[str] = set()
+        """Vaults that get no routine records: a write can destroy what is needed to repair them."""
+
+    def check_all_vaults(self, catalog: Catalog) -> None:
+        """Check all signatures and archive ids, and run ``borg check`` on every vault.
+
+        The catalog must come from ``explain_missing_archives``, so that pruned archives do not count as damage.
+
+        Raises:
+            NoSuchPoint: there are no points and no problems.
+        """
+        problems = catalog.problems
+        if self._from_vault:
+            single_vault = {self._from_vault: self._vaults[self._from_vault]}
+            problems = read_catalog(self._config.cluster.name, single_vault, self._verifier).problems
+        for problem in problems:
+            with self._collect_or_skip("list of points"):
+                raise problem
+        for point in catalog.points:
+            self._check_descriptor(point)
+        self._check_missing_archives(catalog)
+        self._selected_vaults = [name for name in self._selected_vaults if not self._is_unused(name, catalog)]
+        for name in self._selected_vaults:
+            with self._reporter.task(f"borg check of vault {name}"), self._collect_or_skip(f"vault {name}"):
+                try:
+                    self._vaults[name].check()
+                except DrkitError:
+                    self._suspect_vaults.add(name)
+                    raise
+        if not (catalog.points or self.findings.problems or self.access_errors):
+            raise NoSuchPoint("there is no recovery point to verify", "create one: drkit backup")
+
+    def _is_unused(self, vault: str, catalog: Catalog) -> bool:
+        """Return whether a vault has no repository, and neither the configuration nor a point expects one."""
+        config = self._config
+        optional = vault == DATABASES and config.cluster.kubeconfig is not None and not config.databases
+        if not (optional or vault in config.unused_vaults) or vault in self._suspect_vaults:
+            return False
+        if any(source.vault == vault for point in catalog.points for source in point.summary.sources):
+            return False
+        try:
+            self._vaults[vault].archives()
+        except NoRepository:
+            self._reporter.note(f"vault {vault}: skipped, it has no repository and no known source")
+            return True
+        except DrkitError:
+            pass  # the check of the vault reports it
+        return False
+
+    def _check_missing_archives(self, catalog: Catalog) -> None:
+        """Report missing archives that only this machine's records or another vault know of.
+
+        A vault in which a point has lost source archives is skipped, because that loss is already reported.
+        """
+        cluster = archive_names.slug(self._config.cluster.name)
+        checks = find_missing_archives(
+            cluster, catalog.listings, self._recorded, self._config.retention, self._verifier
+        )
+        listed_ids = {point.id for point in catalog.points}
+        reported = {(point.id, vault) for point in catalog.points for _, vault in point.unexplained}
+        for vault, check in checks.items():
+            point_ids = sorted({item.point for item in check.missing if item.point not in listed_ids})
+            archives = [
+                item for item in check.missing if item.point in listed_ids and (item.point, vault) not in reported
+            ]
+            if check.missing:
+                self._suspect_vaults.add(vault)
+            if (point_ids or archives) and vault in self._selected_vaults:
+                with self.findings.collect(f"local records of vault {vault}") as messages:
+                    messages.extend(f"recovery point {point} is missing, but was not pruned" for point in point_ids)
+                    messages.extend(
+                        f"{item.archive} of recovery point {item.point} {item.problem}" for item in archives
+                    )
+                self._tolerated_problems += len(point_ids) + len(archives)
+
+    @contextmanager
+    def _collect_or_skip(self, subject: str) -> Iterator[list[str]]:
+        """Collect problems. If there are several vaults, record an access error instead of raising it."""
+        try:
+            with self.findings.collect(subject) as messages:
+                yield messages
+        except DrkitError as error:
+            if len(self._vaults) == 1:
+                raise
+            if error.message not in {earlier.message for earlier in self.access_errors}:
+                self._reporter.warn(f"{subject}: {error.message}")
+                self.access_errors.append(error)
+
+    def _check_descriptor(self, point: Point, *, bypass_cache: bool = False) -> Descriptor | None:
+        """Check a point's signature and archive ids, and return its descriptor if the point is usable.
+
+        A missing archive is reported unless it was pruned, but the point stays usable if another vault has a copy. With
+        ``bypass_cache``, the descriptor is also read from each vault.
+        """
+        if point.id in self._descriptors:
+            return self._descriptors[point.id]
+        lost = sorted(copy for copy in point.unexplained if copy[1] in self._selected_vaults)
+        with self.findings.collect(f"point {point.id}") as messages:
+            messages.extend(
+                f"the archive of {source} in vault {vault} is missing or was replaced" for source, vault in lost
+            )
+            messages.extend(self._descriptor_read_errors(point, self._selected_vaults) if bypass_cache else ())
+            self._descriptors[point.id] = open_descriptor(point, self._vaults, self._verifier)
+        if {source for source, _ in lost}.intersection(point.missing_sources):
+            self._descriptors[point.id] = None
+        else:
+            self._tolerated_problems += len(lost)
+        return self._descriptors.setdefault(point.id)
+
+    def _descriptor_read_errors(self, point: Point, vaults: Iterable[str]) -> Iterator[str]:
+        """Read the descriptor from each vault and yield the errors, which the local cache would hide."""
+        name = archive_names.descriptor_name(archive_names.slug(point.summary.cluster), point.id)
+        for vault in sorted(point.vaults.keys() & vaults):
+            if self._intact.get((vault, name)):
+                continue
+            try:
+                decode_descriptor(read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256)
+            except (VerificationFailed, NoSuchPoint, WrongKey) as error:
+                verify_results.update_read_log(self._config.cluster.name, point, vault, verify_results.DAMAGED)
+                yield f"its descriptor in vault {vault}: {error.message}"
+            else:
+                self._intact[vault, name] = True
+
+    def verify_checksums(self, point: Point) -> None:
+        """Check a point's signature and archive ids, and read every archive to compare its SHA-256."""
+        descriptor = self._check_descriptor(point, bypass_cache=True)
+        present = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._selected_vaults}
+        if descriptor is not None:
+            for source in descriptor.sources:
+                if (source.name, source.vault) in present:
+                    self._read_archive(point, source, descriptor.label(source))
+        intact = [copy for copy in point.copies if self._intact.get((copy.vault, copy.archive))]
+        if (
+            not self._report_unconfigured_vaults(point.sources)
+            and len(self.findings.problems) == self._tolerated_problems
+            and intact
+        ):
+            self._store_verification(point, CHECKSUMS, intact, point.vaults)
+            for vault in self._selected_vaults:
+                self._log_if_intact(point, vault)
+
+    def verify_wal(self, *, deep: bool) -> None:
+        """Verify the WAL and base backups. With ``deep``, recover each server to a random time."""
+        from drkit.backup.wal_maintenance import verify_archive  # noqa: PLC0415 - slow import
+
+        try:
+            archive = WalArchive(self._config, self._vaults, self._reporter)
+            verify_archive(archive, self.findings, self._clock.now(), deep=deep)
+        except DrkitError as error:
+            self.access_errors.append(error)
+
+    def read_due(self, catalog: Catalog) -> dict[str, verify_results.ReadCoverage]:
+        """Read the archives that are due, and return the coverage of each reachable vault."""
+        cluster, now = self._config.cluster.name, self._clock.now()
+        unreachable = {vault for point in catalog.points for vault in point.unreachable_vaults}
+        if not catalog.problems:
+            verify_results.prune_read_log(cluster, catalog.points)
+        covered = {}
+        for vault in (name for name in self._selected_vaults if name not in unreachable):
+            period = self._config.vaults[vault].read_every
+            reads = verify_results.last_reads(catalog.points, vault, verify_results.load_read_log(cluster), now)
+            errors_before = len(self.access_errors)
+            for point in verify_results.choose_points_to_read(
+                reads, now, period - verify_results.lead_time(self._config.schedule)
+            ):
+                self._read_point_in_vault(point, vault)
+                if len(self.access_errors) > errors_before:
+                    break
+            reads = verify_results.last_reads(
+                catalog.points, vault, verify_results.load_read_log(cluster), self._clock.now()
+            )
+            covered[vault] = verify_results.measure_coverage(reads, now, period)
+        return covered
+
+    def _read_point_in_vault(self, point: Point, vault: str) -> None:
+        """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
+        unread = {copy.archive for copy in point.copies_in(vault) if (vault, copy.archive) not in self._intact}
+        sources: Sequence[SourceEntry] = ()
+        with self._collect_or_skip(f"descriptor of {point.id} in vault {vault}") as messages:
+            messages.extend(self._descriptor_read_errors(point, [vault]))
+            sources = open_descriptor(point, self._vaults, self._verifier).sources
+        for source in sources:
+            if source.vault == vault and source.archive in unread:
+                self._read_archive(point, source, f"{source.name} of {point.id} in vault {vault}")
+        if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect_vaults:
+            self._store_verification(point, READ, point.copies_in(vault), point.vaults.keys() & {vault})
+
+    def _log_if_intact(self, point: Point, vault: str) -> bool:
+        intact = all(self._intact.get((vault, copy.archive)) for copy in point.copies_in(vault))
+        if intact:
+            verify_results.update_read_log(self._config.cluster.name, point, vault, format_timestamp(self._clock.now()))
+        return intact
+
+    def _report_unconfigured_vaults(self, sources: Iterable[SourceEntry]) -> bool:
+        """Record an error for each needed vault that is not configured, and return whether there is any."""
+        absent: dict[str, list[str]] = {}
+        for source in sources:
+            if source.stored and source.vault not in self._vaults and not self._from_vault:
+                absent.setdefault(source.vault, []).append(source.name)
+        self.access_errors += [unconfigured_vault_error(vault, ", ".join(names)) for vault, names in absent.items()]
+        return bool(absent)
+
+    def _read_archive(self, point: Point, source: SourceEntry, label: str) -> None:
+        with self._track_read(point, source, label), self._reporter.task(label) as task:
+            stream_archive(self._vaults[source.vault], source, discard, task)
+
+    @contextmanager
+    def _track_read(self, point: Point, source: SourceEntry, label: str) -> Iterator[list[str]]:
+        """Collect the findings of one archive, and track whether it could be read."""
+        messages: list[str] = []
+        try:
+            yield messages
+        except DrkitError as error:
+            if error.unreadable:
+                self._intact[source.vault, source.archive] = False
+                if isinstance(error, VerificationFailed | NoSuchPoint):
+                    verify_results.update_read_log(
+                        self._config.cluster.name, point, source.vault, verify_results.DAMAGED
+                    )
+            with self._collect_or_skip(label) if error.unreadable else self.findings.collect(label):
+                raise
+        else:
+            self._intact[source.vault, source.archive] = True
+            self.findings.items.append(VerifyResult(label, tuple(messages)))
+
+    def verify_by_restore(self, recovery_set: RecoverySet, api: KubeApi | None = None) -> None:
+        """Restore every source into a scratch server and compare the contents with the archives.
+
+        If ``api`` is given, manifests are applied to that cluster as a dry run.
+        """
+        chosen = [choice for choice in recovery_set.chosen if self._from_vault in {"", choice.source.vault}]
+        points = {choice.point.id: choice.point for choice in chosen}
+        descriptors = {point.id: self._check_descriptor(point, bypass_cache=True) for point in points.values()}
+        used: dict[str, list[SourceEntry]] = {}
+        for choice in sorted(chosen, key=lambda choice: choice.source.kind == "database"):
+            descriptor = descriptors[choice.point.id]
+            if descriptor is not None and (copy := self._restore(choice, descriptor, api)):
+                used.setdefault(choice.point.id, []).append(copy)
+        for point in points.values():
+            unconfigured = self._report_unconfigured_vaults(
+                choice.source for choice in chosen if choice.point.id == point.id
+            )
+            if not unconfigured and len(self.findings.problems) == self._tolerated_problems and point.id in used:
+                self._store_verification(point, RESTORED, used[point.id], point.vaults)
+
+    def _restore(self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None) -> SourceEntry | None:
+        """Restore the first copy of a source that can be read, as ``drkit restore`` would, and return that copy."""
+        copies = (
+            copy
+            for copy in descriptor.sources
+            if copy.name == choice.source.name and copy.vault in self._selected_vaults
+        )
+        before = len(self.findings.problems)
+        for copy in choice.point.usable(copies):
+            damaged_copies, label = len(self.findings.problems) - before, descriptor.label(copy)
+            with (
+                self._scratch_server(copy, descriptor) as scratch,
+                self._track_read(choice.point, copy, label) as messages,
+                self._reporter.task(f"{'opening' if scratch is None else 'restoring'} {label}") as task,
+            ):
+                if scratch is None:
+                    messages.extend(self._check_contents(copy, api, task))
+                else:
+                    messages.extend(
+                        self._show_report(restore_to_scratch(self._vaults[copy.vault], copy, scratch, task))
+                    )
+            if self._intact.get((copy.vault, copy.archive)) is not False:
+                self._tolerated_problems += damaged_copies
+                return copy
+        return None
+
+    def _scratch_server(
+        self, source: SourceEntry, descriptor: Descriptor
+    ) -> AbstractContextManager[ScratchServer | None]:
+        """Start a server for this source alone, if it needs one: a dump can take its server over."""
+        postgresql = self._config.postgresql
+        if "dump_format" in source.details:  # k3s's own datastore may be a database too
+            major = programs.client_major(source.details)  # older programs cannot read the dump
+        elif is_role_dump(source):
+            majors = [
+                programs.client_major(dump.details) for dump in dumps_from_same_server(source, descriptor.sources)
+            ]
+            major = max(majors or programs.installed_server_versions(postgresql.bin_dirs), default=DEFAULT_MAJOR)
+        else:
+            return nullcontext()
+        return start.start_scratch_server(major, postgresql, self._config.staging, self._reporter)
+
+    def _check_contents(self, source: SourceEntry, api: KubeApi | None, task: Task) -> Sequence[str]:
+        vault = self._vaults[source.vault]
+        report = verify_contents(vault, source, api)
+        if report is None:
+            stream_archive(vault, source, discard, task)
+            return ()
+        return self._show_report(report)
+
+    def _show_report(self, report: ContentReport) -> Sequence[str]:
+        """Show a report's warnings and notes, and return its problems."""
+        for warning in report.warnings:
+            self._reporter.warn(warning)
+        for note in report.notes:
+            self._reporter.note(note)
+        return report.problems
+
+    def _store_verification(
+        self, point: Point, level: str, verified: Iterable[SourceEntry], vaults: Iterable[str]
+    ) -> None:
+        """Store a signed record in each vault that these sources of the point were verified."""
+        signer = signing.existing_signer(self._config)
+        if signer is None:
+            self._reporter.note("not recorded in the vault: the signing key is not on this machine")
+            return
+        at = self._clock.now()
+        record = point.make_verification(format_timestamp(at), level, verified)
+        if not point.can_record(record):
+            self._reporter.note(
+                f"not recorded in the vault: {point.id} is partly pruned, and retention would expect all of it"
+            )
+            return
+        part = archive_names.routine_read_part(at) if level == READ else archive_names.verification_part(at)
+        name = archive_names.ArchiveName(archive_names.slug(self._config.cluster.name), point.id, part)
+        comment = encode_verification(point.id, record, signer)
+        report = json.dumps({**asdict(record), "checked": [item.subject for item in self.findings.items]})
+        for vault in vaults:
+            try:
+                with MemoryStream(report.encode()) as stream:
+                    stored = self._vaults[vault].store(
+                        str(name), stream, file_name="verification.json", comment=comment
+                    )
+                cache_comment(self._vaults[vault], stored.archive, comment)
+            except DrkitError as error:
+                self._reporter.warn(f"vault {vault}: could not record that {point.id} was verified: {error.message}")

@@ -1,0 +1,149 @@
+"""Recovery of a base backup in a scratch server. The end position is checked against the signed marks."""
+
+from __future__ import annotations
+
+import platform
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
+from drkit.points.wal_archive import PARTIAL_SUFFIX, chain_files, contiguous_files
+from drkit.postgres.replication import format_lsn, parse_lsn
+from drkit.postgres.scratch.server import FULL, INCREMENTAL, SEGMENTS, ScratchSeed, unpack_base_backup
+from drkit.postgres.scratch.start import start_scratch_server
+from drkit.postgres.sql_session import StatementFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from datetime import datetime
+    from pathlib import Path
+
+    from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalRecord
+    from drkit.postgres.replication import ServerProfile, WalMark
+    from drkit.postgres.scratch.server import ScratchServer
+
+
+_NO_LATER_COMMIT = "recovery ended before configured recovery target was reached"
+
+
+@dataclass(frozen=True)
+class RecoveredServer:
+    """A scratch server that has all commits up to ``time``, and no later one."""
+
+    scratch: ScratchServer
+    time: datetime
+
+
+def require_architecture(stream: str, server: ServerProfile) -> None:
+    """Raise ``PreflightFailed`` unless this machine can run the server's files."""
+    if server.architecture != platform.machine():
+        raise PreflightFailed(
+            f"{stream}: files of a server on {server.architecture} cannot be recovered on {platform.machine()}",
+            f"restore and verify on a machine with {server.architecture}",
+        )
+
+
+@contextmanager
+def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) -> Iterator[RecoveredServer]:
+    """Recover to a time, or to the end of the WAL. Leaving the block deletes the server.
+
+    Raises:
+        PreflightFailed: this machine cannot run the server.
+        VerificationFailed: an archive is damaged, the recovery ended elsewhere, or a query in the block failed.
+    """
+    import psycopg  # noqa: PLC0415 - slow import
+
+    stream, server, mark = window.record.stream, window.base.server, window.mark_for(at)
+    require_architecture(stream, server)
+    config, open_ended = archive.config, at is None or at > window.end
+
+    def start(time: datetime | None) -> ScratchServer:
+        settings = {**server.settings, "recovery_target_timeline": str(mark.timeline)}
+        settings |= {"recovery_target_time": time.isoformat(" ")} if time else {}
+        fetch = partial(_download, archive, window, mark, open_ended=open_ended)
+        seed = ScratchSeed(fetch=fetch, settings=settings, superuser=server.superuser)
+        postgresql = config.postgresql
+        if server.image and "scratch_image" not in postgresql.model_dump(exclude_defaults=True):
+            postgresql = postgresql.model_copy(update={"scratch_image": server.image})
+        return stack.enter_context(
+            start_scratch_server(server.major, postgresql, config.staging, archive.reporter, seed)
+        )
+
+    with ExitStack() as stack:
+        with archive.reporter.task(f"recovering {stream} from its base backup and WAL"):
+            try:
+                scratch = start(at)
+            except VerificationFailed as error:
+                if not (open_ended and _NO_LATER_COMMIT in error.message):
+                    raise
+                scratch, at = start(None), None
+        try:
+            yield RecoveredServer(scratch, _check_end(scratch, window, at))
+        except (psycopg.Error, StatementFailed) as error:
+            raise VerificationFailed(f"{stream}: the recovered server failed: {process.tail(str(error))}") from error
+
+
+def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | None) -> datetime:
+    """Return the time that was reached. At missing or damaged WAL, PostgreSQL just ends the recovery."""
+    after = window.mark_for(at)
+    before = [mark for mark in window.marks if after.includes(mark) and mark.time <= (at or after.time)]
+    with scratch.dsn("template1").connect() as session:
+        session.execute("set datestyle = 'ISO'; set timezone = 'UTC'")
+        ((position, last_commit, committed),) = session.execute(
+            """select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(),
+                      txid_status(%s) = 'committed' """,
+            [before[-1].xid if before else window.base.end.xid],
+        )
+    lsn, last_commit = parse_lsn(position or "0/0"), last_commit or window.start
+    reached_target = lsn >= after.lsn
+    if at is not None:
+        reached_target = last_commit <= at and (at > after.time or lsn < after.lsn)
+    if not (committed and reached_target):
+        raise VerificationFailed(
+            f"{window.record.stream}: the recovery to {at or after.time} ended at {last_commit} ({position})",
+            "the WAL is damaged; choose an earlier time: drkit points",
+        )
+    return at or max(last_commit, after.time)
+
+
+def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, directory: Path, *, open_ended: bool) -> None:
+    segments, first = directory / SEGMENTS, window.base.start.segment
+    segments.mkdir()
+    history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
+    (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
+
+    def fetch_segments() -> dict[str, WalRecord]:
+        records = {record.name: record for record in archive.read().streams.get(window.record.stream, [])}
+        files = chain_files(records.values(), window.record.chain)
+        names = list(contiguous_files(files, first, mark))[: None if open_ended else mark.segment - first + 1]
+        for record in sorted({files[name].name for name in names}, reverse=True):
+            needed = {name for name in names if files[name].name == record}
+            _unpack_segments(archive, records[record], needed, segments, mark.segment_bytes)
+        return records
+
+    try:
+        records = fetch_segments()
+    except NoSuchPoint:  # the archiver has merged its batches in the meantime
+        records = fetch_segments()
+    backups = [records[window.base.parent], window.record] if window.base.parent else [window.record]
+    for name, record in zip((FULL, INCREMENTAL), backups, strict=False):
+        with archive.open(record) as reader:
+            unpack_base_backup(reader, directory / name)
+
+
+def _unpack_segments(
+    archive: WalArchive, record: WalRecord, needed: set[str], directory: Path, segment_bytes: int
+) -> None:
+    with archive.open(record) as reader:
+        for name, size in record.files.items():
+            content = bytearray()
+            while len(content) < size:
+                content += reader.read(size - len(content))
+            if name in needed:
+                with (directory / name.removesuffix(PARTIAL_SUFFIX)).open("wb") as file:
+                    file.write(content)
+                    file.truncate(segment_bytes)
+        reader.read(1)  # verifies the checksum

@@ -1,1 +1,0 @@
-"""Patches declared in drkit.yaml, and the k3s AddOns that they own."""

@@ -1,0 +1,465 @@
+"""The threads that watch resources, API servers, the load balancer and PostgreSQL during a drill."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import threading
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, Self
+
+from drkit.cluster.cnpg import ROOT
+from drkit.cluster.kube import fields
+from drkit.cluster.nodes.inventory import NODES
+from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
+from drkit.drill import object_changes, record
+from drkit.drill.object_changes import ChangeWriter, ClusterChange, diff_views
+from drkit.drill.probes.probe_database import DATABASE
+from drkit.drill.record import API_LOST, API_RESTORED
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from drkit.cluster.kube.api import Object, Watch, WatchableApi
+    from drkit.drill.record import Recorder
+    from drkit.postgres.pod_access import PodDatabase
+    from drkit.providers.provider import TargetHealth
+
+
+_JOIN_TIMEOUT_SECONDS = 5.0
+_BALANCER = "load balancer"
+
+POLL_SECONDS = 0.5
+_RETRY_SECONDS = 0.2
+_REFUSED_RETRY_SECONDS = 2.0
+_WATCH_REFUSED_STATUSES = frozenset({403, 405})
+
+PING_SECONDS = 0.5
+SILENCE_SECONDS = 2.5
+_MONITOR_SECONDS = 0.1
+_PING_PATH = "/api/v1/namespaces/kube-system"
+
+
+_SAMPLER_SILENCE_SECONDS: Final = 10.0
+"""A node that loses its power closes no connection."""
+_SAMPLER_RETRY_SECONDS: Final = 3.0
+_SAMPLER_POLL_SECONDS: Final = 0.2
+_MAX_SAMPLE_BYTES: Final = 64 * 1024
+# Applications may run long queries at any time, so only their waits for a standby count.
+_WAIT_EVENTS_QUERY: Final = f"""select coalesce(jsonb_agg(waits), '[]') from (
+ select case when datname = '{DATABASE}' then '{record.PROBES}' else '{record.APPLICATIONS}' end as clients,
+  wait_event_type || ':' || wait_event as event, extract(epoch from max(now() - query_start)) as seconds
+ from pg_stat_activity
+ where backend_type = 'client backend' and state = 'active' and query_start < now() - interval '1 second'
+  and wait_event_type <> 'Client' and (datname = '{DATABASE}' or wait_event = 'SyncRep')
+ group by 1, 2) waits"""  # noqa: S608 - constants
+
+
+class ClusterWatcher:
+    """A context manager that records cluster changes. It never raises into the drill.
+
+    Changes are recorded as the API reports them. Those found after an API outage or by polling the load balancer carry
+    their time uncertainty. Watching resumes within about a second after the API returns.
+
+    Args:
+        apis: clients with short timeouts for one or more API servers, the preferred one first.
+        targets: returns the health of the load balancer's targets, if there is a load balancer.
+        interval: seconds between load balancer polls. Hetzner allows 3600 requests per hour.
+    """
+
+    def __init__(
+        self,
+        recorder: Recorder,
+        apis: Sequence[WatchableApi],
+        targets: Callable[[], Iterable[TargetHealth]] | None = None,
+        interval: float = 2.0,
+    ) -> None:
+        writer = ChangeWriter(recorder)
+        self._servers = ApiServerPool(apis, writer)
+        self._synced = {kind.name: threading.Event() for kind in WATCHED_KINDS}
+        self._threads = [
+            threading.Thread(
+                target=KindWatcher(kind, self._servers, writer, self._synced[kind.name]).run,
+                name=f"follow {kind.name}",
+                daemon=True,
+            )
+            for kind in WATCHED_KINDS
+        ]
+        if targets is not None:
+            synced = self._synced[_BALANCER] = threading.Event()
+            arguments = (targets, interval, writer, self._servers.stopped, synced)
+            self._threads.append(
+                threading.Thread(target=poll_load_balancer, args=arguments, name=_BALANCER, daemon=True)
+            )
+
+    def wait_for_sync(self, seconds: float) -> tuple[str, ...]:
+        """Wait for the first list of every resource, and return the names of those that timed out."""
+        deadline = time.monotonic() + seconds
+        return tuple(
+            name for name, synced in self._synced.items() if not synced.wait(max(0.0, deadline - time.monotonic()))
+        )
+
+    def __enter__(self) -> Self:
+        self._servers.start()
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._servers.close()
+        deadline = time.monotonic() + _JOIN_TIMEOUT_SECONDS
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+
+@dataclass(frozen=True)
+class WatchedKind:
+    """A resource to watch: its name, its list path and the function that builds its views."""
+
+    name: str
+    path: str
+    view: Callable[[Object], object_changes.View]
+
+
+WATCHED_KINDS = (
+    WatchedKind("nodes", NODES, object_changes.node_view),
+    WatchedKind("pods", "/api/v1/pods", object_changes.pod_view),
+    WatchedKind("endpointslices", "/apis/discovery.k8s.io/v1/endpointslices", object_changes.slice_view),
+    WatchedKind("clusters.postgresql.cnpg.io", f"{ROOT}/clusters", object_changes.postgres_view),
+)
+
+
+class WatchedServer:
+    """The observed state of one API server. ``last_response`` is a monotonic time."""
+
+    def __init__(self, api: WatchableApi) -> None:
+        self.api = api
+        self.last_response = time.monotonic()
+        self.responsive: bool | None = None
+        """None until the first response or timeout."""
+        self.last_error = ""
+        self.watches: set[TrackedWatch] = set()
+
+
+class ApiServerPool:
+    """The API servers of one cluster and their health. Thread-safe.
+
+    Each server is polled for a small object that it must read from the datastore, because a server without quorum keeps
+    serving stale data and no changes. After ``SILENCE_SECONDS`` without a response, the server counts as lost and its
+    watches are aborted. The next response brings it back.
+
+    Args:
+        apis: clients with short timeouts, the preferred one first.
+    """
+
+    def __init__(self, apis: Sequence[WatchableApi], writer: ChangeWriter) -> None:
+        self._servers = [WatchedServer(api) for api in apis]
+        self._writer = writer
+        self._changed = threading.Condition()
+        self.stopped = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._ping, args=(server,), name=f"ping {server.api.server}", daemon=True)
+            for server in self._servers
+        ]
+        self._threads.append(threading.Thread(target=self._monitor, name="API monitor", daemon=True))
+
+    def start(self) -> None:
+        for thread in self._threads:
+            thread.start()
+
+    def close(self) -> None:
+        """Abort all watches and stop polling."""
+        self.stopped.set()
+        with self._changed:
+            for server in self._servers:
+                self._abort_watches(server)
+            self._changed.notify_all()
+
+    def choose(self, avoided: WatchedServer | None) -> WatchedServer | None:
+        """Wait for an available server, preferably not ``avoided``. Return None once the pool is closed."""
+        with self._changed:
+            while not self.stopped.is_set():
+                available = [server for server in self._servers if server.responsive is not False]
+                if available:
+                    return next((server for server in available if server is not avoided), available[0])
+                self._changed.wait()
+        return None
+
+    @contextmanager
+    def track(self, server: WatchedServer, watch: Watch) -> Iterator[TrackedWatch]:
+        """Abort the watch if its server is lost while the block runs."""
+        tracked = TrackedWatch(server, watch)
+        with self._changed:
+            server.watches.add(tracked)
+            if server.responsive is False or self.stopped.is_set():
+                tracked.abort()
+        try:
+            yield tracked
+        finally:
+            with self._changed:
+                server.watches.discard(tracked)
+
+    def _ping(self, server: WatchedServer) -> None:
+        while not self.stopped.is_set():
+            try:
+                server.api.get(_PING_PATH)
+            except KubeRefused as error:
+                self._record_ping(server, error.server_message, healthy=error.status < HTTPStatus.INTERNAL_SERVER_ERROR)
+            except DrkitError as error:
+                self._record_ping(server, error.message, healthy=False)
+            except KeyboardInterrupt:
+                return  # drkit is shutting down
+            except Exception as error:  # noqa: BLE001 - the drill must continue without this server
+                self._record_ping(server, repr(error), healthy=False)
+            else:
+                self._record_ping(server, "", healthy=True)
+            self.stopped.wait(PING_SECONDS)
+
+    def _record_ping(self, server: WatchedServer, message: str, *, healthy: bool) -> None:
+        with self._changed:
+            server.last_error = message
+            if not healthy or self.stopped.is_set():
+                return
+            was_responsive, server.responsive, server.last_response = server.responsive, True, time.monotonic()
+            self._changed.notify_all()
+        if was_responsive is False:
+            self._writer.write([ClusterChange(API_RESTORED, server.api.server)])
+
+    def _monitor(self) -> None:
+        """Mark silent servers as lost. This has its own thread, because the polling threads may block."""
+        while not self.stopped.wait(_MONITOR_SECONDS):
+            for server in self._servers:
+                with self._changed:
+                    silence = time.monotonic() - server.last_response
+                    if server.responsive is False or silence <= SILENCE_SECONDS:
+                        continue
+                    server.responsive = False
+                    self._abort_watches(server)
+                    message = server.last_error
+                self._writer.write(
+                    [ClusterChange(API_LOST, server.api.server, {"message": message} if message else {})], silence
+                )
+
+    @staticmethod
+    def _abort_watches(server: WatchedServer) -> None:
+        for tracked in server.watches:
+            tracked.abort()
+
+
+class KindWatcher:
+    """The list-and-watch loop for one resource.
+
+    The resource is listed again whenever the watch ends, and polled if watching is forbidden. Changes found by listing
+    are recorded with their time uncertainty.
+
+    Args:
+        synced: set after the first list. Changes are recorded from then on.
+    """
+
+    def __init__(
+        self, kind: WatchedKind, servers: ApiServerPool, writer: ChangeWriter, synced: threading.Event
+    ) -> None:
+        self._kind, self._servers, self._writer, self._synced = kind, servers, writer, synced
+        self._views: object_changes.Views = {}
+        self._known_until = 0.0
+        """The monotonic time up to which all changes are known."""
+
+    def run(self) -> None:
+        """Watch until the server pool is closed. Never raises."""
+        avoided: WatchedServer | None = None
+        polling = False
+        while (server := self._servers.choose(avoided)) is not None:
+            avoided, pause = server, POLL_SECONDS if polling else _RETRY_SECONDS
+            try:
+                if polling:
+                    self._poll(server)
+                else:
+                    self._list_and_watch(server)
+                    avoided = None
+            except KubeExpired:
+                avoided = None
+            except KubeRefused as error:
+                if error.status == HTTPStatus.NOT_FOUND and not self._views:
+                    self._synced.set()  # the cluster has no such kind
+                    return
+                self._writer.report_error(self._kind.name, error.message)
+                polling, pause = polling or error.status in _WATCH_REFUSED_STATUSES, _REFUSED_RETRY_SECONDS
+            except KubeUnreachable:
+                pass  # the server pool reports lost servers
+            except DrkitError as error:
+                self._writer.report_error(self._kind.name, error.message)
+            except KeyboardInterrupt:
+                return  # drkit is shutting down
+            except Exception as error:  # noqa: BLE001 - the drill must continue
+                self._writer.report_error(self._kind.name, repr(error))
+            self._servers.stopped.wait(pause)
+
+    def _list_and_watch(self, server: WatchedServer) -> None:
+        listed: object_changes.Views = {}
+        version = ""
+        for page in server.api.pages(self._kind.path):
+            listed |= self._to_views(page["items"])
+            version = str(page["metadata"].get("resourceVersion", ""))
+        self._apply_list(listed)
+        with server.api.watch(self._kind.path, version) as watch, self._servers.track(server, watch) as tracked:
+            self._writer.clear_error(self._kind.name)
+            try:
+                for event_type, obj in watch.changes():
+                    view = self._kind.view(obj)
+                    if event_type == "DELETED":
+                        after = {name: other for name, other in self._views.items() if name != view.name}
+                    else:
+                        after = {**self._views, view.name: view}
+                    self._apply_change(after)
+            finally:
+                # A silent watch proves that nothing changed only while its server responded.
+                self._known_until = max(self._known_until, tracked.last_response)
+
+    def _poll(self, server: WatchedServer) -> None:
+        began = time.monotonic()
+        self._apply_list(
+            self._to_views(server.api.get(f"{self._kind.path}?resourceVersion=0").get("items") or ()), began
+        )
+
+    def _to_views(self, items: Iterable[Object]) -> object_changes.Views:
+        return {view.name: view for view in map(self._kind.view, items)}
+
+    def _apply_list(self, listed: object_changes.Views, as_of: float | None = None) -> None:
+        """Store a list result and, except for the first, record the changes with their uncertainty."""
+        now = time.monotonic()
+        if self._synced.is_set():
+            self._writer.write(diff_views(self._views, listed), now - self._known_until)
+        self._views, self._known_until = listed, now if as_of is None else as_of
+        self._synced.set()
+
+    def _apply_change(self, after: object_changes.Views) -> None:
+        self._writer.write(diff_views(self._views, after))
+        self._views, self._known_until = after, time.monotonic()
+
+
+def poll_load_balancer(
+    fetch: Callable[[], Iterable[TargetHealth]],
+    interval: float,
+    writer: ChangeWriter,
+    stopped: threading.Event,
+    synced: threading.Event,
+) -> None:
+    """Record changes in target health every ``interval`` seconds until ``stopped``. Never raises.
+
+    ``synced`` is set after the first successful ``fetch``.
+    """
+    known_until, previous = 0.0, object_changes.Views()
+    while not stopped.is_set():
+        now = time.monotonic()
+        try:
+            current = object_changes.target_views(fetch())
+        except DrkitError as error:
+            writer.report_error(_BALANCER, error.message)
+        except KeyboardInterrupt:
+            return  # drkit is shutting down
+        except Exception as error:  # noqa: BLE001 - the drill must continue
+            writer.report_error(_BALANCER, repr(error))
+        else:
+            if synced.is_set():
+                writer.write(diff_views(previous, current), time.monotonic() - known_until)
+            writer.clear_error(_BALANCER)
+            previous, known_until = current, now
+            synced.set()
+        stopped.wait(max(0.0, interval - (time.monotonic() - now)))
+
+
+class TrackedWatch:
+    """An open watch, which is aborted when its server is lost."""
+
+    def __init__(self, server: WatchedServer, watch: Watch) -> None:
+        self._server, self._watch = server, watch
+        self._last_response: float | None = None
+
+    def abort(self) -> None:
+        """Abort the watch. The caller holds the pool's lock."""
+        if self._last_response is None:
+            self._last_response = self._server.last_response
+        self._watch.abort()
+
+    @property
+    def last_response(self) -> float:
+        """The monotonic time of the server's last response during this watch.
+
+        The value is frozen on abort, because the server may return before the watching thread notices.
+        """
+        return self._server.last_response if self._last_response is None else self._last_response
+
+
+@contextmanager
+def sample_wait_events(recorder: record.Recorder, instances: Iterable[tuple[str, PodDatabase]]) -> Iterator[None]:
+    """Record what sessions wait for on these PostgreSQL instances, each given with its cluster's name.
+
+    A probe that times out cannot tell a dead server from one whose commits wait for a standby; ``pg_stat_activity``
+    can. The sampler connects as superuser, so it gets a reserved slot when clients have used up the others.
+    """
+    stop = threading.Event()
+    threads = [
+        threading.Thread(
+            target=_WaitEventSampler(recorder, cluster, server, stop).run, name=f"waits {server.pod}", daemon=True
+        )
+        for cluster, server in instances
+    ]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join(_SAMPLER_RETRY_SECONDS)
+
+
+class _WaitEventSampler:
+    def __init__(self, recorder: record.Recorder, cluster: str, server: PodDatabase, stop: threading.Event) -> None:
+        self._writer, self._cluster, self._server, self._stop = ChangeWriter(recorder), cluster, server, stop
+        self._began: dict[tuple[str, str], float] = {}
+        self._sampled = False
+
+    def run(self) -> None:
+        while not self._stop.is_set():
+            try:
+                with self._server.poll(_WAIT_EVENTS_QUERY) as running:
+                    try:
+                        for line in self._lines(running.fileno()):
+                            self._sampled = True
+                            self._update(json.loads(line or b"[]"))
+                    finally:
+                        self._update([])
+            except (DrkitError, OSError, ValueError) as error:
+                # Failures after the first sample are caused by the fault.
+                if not self._sampled and not self._stop.is_set():
+                    self._writer.report_error(f"the wait events of {self._server.address}", str(error))
+            self._stop.wait(_SAMPLER_RETRY_SECONDS)
+
+    def _lines(self, descriptor: int) -> Iterator[bytes]:
+        poller, rest, last_data = select.poll(), b"", time.monotonic()
+        poller.register(descriptor, select.POLLIN)
+        while not self._stop.is_set() and time.monotonic() - last_data < _SAMPLER_SILENCE_SECONDS:
+            if poller.poll(_SAMPLER_POLL_SECONDS * 1000):
+                block, last_data = os.read(descriptor, _MAX_SAMPLE_BYTES), time.monotonic()
+                if not block or len(rest) > _MAX_SAMPLE_BYTES:
+                    return
+                *lines, rest = (rest + block).split(b"\n")
+                yield from lines
+
+    def _update(self, sample: object) -> None:
+        now, current = time.monotonic(), {}
+        for row in fields.items(sample):
+            key = fields.text(row, "clients"), fields.text(row, "event")
+            current[key] = self._began.get(key, now - (fields.number(row, "seconds") or 0))
+        for (clients, event), began in self._began.items():
+            if (clients, event) not in current:
+                details = {"instance": self._server.pod, "clients": clients, "event": event}
+                self._writer.write(
+                    [ClusterChange(record.WAIT_ENDED, self._cluster, {**details, "seconds": f"{now - began:.3f}"})]
+                )
+        self._began = current

@@ -1,0 +1,327 @@
+"""Read-only collection of the cluster, backup and replication state that the safety checks need."""
+
+from __future__ import annotations
+
+import time
+from ipaddress import ip_address, ip_network
+from typing import TYPE_CHECKING
+
+from drkit.cluster import lease
+from drkit.cluster.cnpg import synchronous_mode
+from drkit.cluster.kube import fields
+from drkit.cluster.nodes.inventory import LocalNode
+from drkit.common import process
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.text_format import first_lines
+from drkit.drill.cluster_health import (
+    BUDGET,
+    CLUSTER,
+    DAEMON_SET,
+    DEPLOYMENT,
+    NODE,
+    POD,
+    POOLER,
+    STATEFUL_SET,
+    HealthProblem,
+    is_etcd_voter,
+    subject_name,
+)
+from drkit.drill.faults.api_faults import is_evictable
+from drkit.drill.refusals import BackupAge, BudgetStatus, EtcdMemberHealth, Preconditions
+from drkit.points import selection
+from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.sql_session import StatementFailed
+from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from datetime import datetime
+    from ipaddress import IPv4Network, IPv6Network
+
+    from drkit.cluster.kube.api import KubeApi, KubeClient, Object
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.config.sections import DrillsConfig
+    from drkit.drill.cluster_health import Objects
+    from drkit.drill.faults.fault import FaultAssessment
+    from drkit.drill.probes.probe_database import InstanceAccess
+    from drkit.drill.resolved_scenario import Drill
+    from drkit.drill.snapshot import PostgresInfo
+    from drkit.points.catalog import Catalog
+    from drkit.points.point import Point
+    from drkit.providers.power_control import PowerControl
+
+
+BACKUP_LIMIT = 26 * 3600.0
+"""The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""
+_ETCD_LABEL = "node-role.kubernetes.io/etcd"
+_MAX_LISTED = 3
+
+_MAX_LAG_BYTES = 16 * 1024 * 1024
+"""One WAL segment."""
+_CATCH_UP_SECONDS, _POLL_SECONDS = 20.0, 1.0
+_STREAMING_QUERY = f"""select application_name from pg_catalog.pg_stat_replication
+ where state = 'streaming' and pg_catalog.pg_wal_lsn_diff(
+ case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_receive_lsn()
+ else pg_catalog.pg_current_wal_lsn() end, flush_lsn) <= {_MAX_LAG_BYTES}"""  # noqa: S608 - a constant
+
+
+def collect_preconditions(  # noqa: PLR0913 - independent keyword-only inputs
+    *,
+    now: datetime,
+    drills: DrillsConfig,
+    lab: bool,
+    assessments: Sequence[FaultAssessment],
+    objects: Objects,
+    problems: Sequence[HealthProblem],
+    api: KubeApi,
+    read_catalog: Callable[[], Catalog],
+    configured_sources: Collection[str] = (),
+    holder: str = "",
+    nodes: Iterable[str] = (),
+    restores: Sequence[str] = (),
+    unreachable: Sequence[str] = (),
+    mismatched_servers: Sequence[str] = (),
+    local_node: str = "",
+) -> Preconditions:
+    """Return the preconditions of a drill. Most arguments are fields of ``Preconditions``.
+
+    Args:
+        read_catalog: called only if the age of the backup is limited.
+        configured_sources: the sources that must have a backup.
+        holder: this process's lease identity, if it already holds the lease.
+
+    Raises:
+        KubeUnreachable: the API does not respond.
+        KubeRefused: access to the lease is denied.
+    """
+    current = lease.read_holder(api)
+    limit = drills.backup_limit if drills.backup_limit is not None or lab else BACKUP_LIMIT
+    return Preconditions(
+        now=now,
+        lab=lab,
+        allowed=tuple(drills.allow),
+        assessments=tuple(assessments),
+        problems=tuple(problems),
+        members=etcd_members(objects.get(NODE, ())),
+        lease_holder=None if current is not None and current.holder == holder else current,
+        hours=drills.hours,
+        watchdog=_node_name(drills.watchdog or "", objects.get(NODE, ())),
+        backup=BackupAge() if limit is None else _read_backup_age(read_catalog, configured_sources, limit),
+        budgets=tuple(parse_budget(resource, objects.get(POD, ())) for resource in objects.get(BUDGET, ())),
+        nodes=tuple(nodes),
+        restores=(*restores, *unfinished_restores(objects)),
+        unreachable=tuple(unreachable),
+        local_node=local_node,
+        mismatched_servers=tuple(mismatched_servers),
+        asynchronous=asynchronous_clusters(objects.get(CLUSTER, ()), objects.get(POD, ())),
+    )
+
+
+def find_mismatched_servers(
+    power: PowerControl | None, drill: Drill, assessments: Sequence[FaultAssessment], nodes: Iterable[Object]
+) -> tuple[str, ...]:
+    """Describe the targeted provider servers that share no address with the node of the same name.
+
+    Raises:
+        ProviderFailed: the provider does not respond.
+    """
+    addresses_by_node = {fields.name(node): _addresses(node) for node in nodes}
+    mismatches = []
+    for injection, assessment in zip(drill.injections, assessments, strict=True):
+        if power is None or assessment.obstacle or not assessment.needs_watchdog:
+            continue
+        node_addresses = addresses_by_node.get(injection.target, set())
+        server_addresses = power.addresses(injection.target)
+        if not is_same_machine(node_addresses, server_addresses):
+            details = (
+                f"{', '.join(sorted(server_addresses)) or 'none'}, "
+                f"and the node {', '.join(sorted(node_addresses)) or 'none'}"
+            )
+            mismatches.append(f"{injection.target} of {power.name} has the addresses {details}")
+    return tuple(mismatches)
+
+
+def is_same_machine(node_addresses: Iterable[str], server_addresses: Iterable[str]) -> bool:
+    """Return whether one of a node's addresses lies in a server's addresses or ranges."""
+    ranges = [ip_network(address, strict=False) for address in server_addresses]
+    return any(_in_ranges(address, ranges) for address in node_addresses)
+
+
+def _in_ranges(text: str, ranges: Iterable[IPv4Network | IPv6Network]) -> bool:
+    try:
+        address = ip_address(text)
+    except ValueError:  # a node's addresses include its host name
+        return False
+    return any(address in network for network in ranges)
+
+
+def _addresses(node: Object) -> set[str]:
+    return {fields.text(entry, "address") for entry in fields.items(node, "status", "addresses")}
+
+
+def find_local_node(nodes: Mapping[str, Node], pods: Iterable[Object], pod: str) -> str:
+    """Return the node that drkit runs on, directly or in the pod ``pod``, or an empty string."""
+    pod_nodes = (
+        fields.text(candidate, "spec", "nodeName") for candidate in pods if pod and fields.name(candidate) == pod
+    )
+    return next((name for name, node in nodes.items() if isinstance(node, LocalNode)), "") or next(pod_nodes, "")
+
+
+def unfinished_restores(objects: Objects) -> tuple[str, ...]:
+    """Describe a running or interrupted restore, detected by the workloads that it suspended."""
+    suspended = [
+        f"{kind} {fields.qualified_name(workload)}"
+        for kind in (POOLER, DEPLOYMENT, STATEFUL_SET, DAEMON_SET)
+        for workload in objects.get(kind, ())
+        if SUSPENDED_ANNOTATION in fields.mapping(workload, "metadata", "annotations")
+    ]
+    names = ", ".join(first_lines(suspended, _MAX_LISTED))
+    return (f"suspended until the remaining data is restored: {names}",) if suspended else ()
+
+
+def etcd_members(nodes: Iterable[Object]) -> tuple[EtcdMemberHealth, ...]:
+    """Return the etcd members, identified by the node label that k3s sets."""
+    return tuple(
+        EtcdMemberHealth(fields.name(node), fields.has_condition(node, "Ready") and is_etcd_voter(node))
+        for node in nodes
+        if _ETCD_LABEL in fields.mapping(node, "metadata", "labels")
+    )
+
+
+def asynchronous_clusters(clusters: Iterable[Object], pods: Iterable[Object]) -> dict[str, str]:
+    """Return the primary's node for each CloudNativePG cluster with asynchronous replicas."""
+    nodes = {(fields.namespace(pod), fields.name(pod)): fields.text(pod, "spec", "nodeName") for pod in pods}
+    return {
+        fields.qualified_name(cluster): node
+        for cluster in clusters
+        if fields.integer(cluster, "spec", "instances") > 1 and not synchronous_mode(cluster)
+        if (node := nodes.get((fields.namespace(cluster), fields.text(cluster, "status", "currentPrimary"))))
+    }
+
+
+def _node_name(host: str, nodes: Iterable[Object]) -> str:
+    """Return the name of the node with this address, or ``host`` if there is none."""
+    return next((fields.name(node) for node in nodes if host in _addresses(node)), host)
+
+
+def affected_hosts(drill: Drill, watchdog: str | None, nodes: Iterable[Object]) -> frozenset[str]:
+    """Return the drill's targets, including the watchdog's configured name if it is one of them."""
+    targets = {injection.target for injection in drill.injections}
+    return frozenset(targets | {watchdog} if watchdog and _node_name(watchdog, nodes) in targets else targets)
+
+
+def parse_budget(resource: Object, pods: Iterable[Object]) -> BudgetStatus:
+    """Return a PodDisruptionBudget with the number of its evictable pods on each node.
+
+    In ``policy/v1``, an empty selector matches all pods of the namespace and a missing one matches none.
+    """
+    namespace, spec = fields.namespace(resource), fields.mapping(resource, "spec")
+    selector = spec.get("selector")
+    pods_by_node: dict[str, int] = {}
+    for pod in pods if isinstance(selector, dict) else ():
+        node = fields.text(pod, "spec", "nodeName")
+        selected = fields.namespace(pod) == namespace and fields.selector_matches(
+            fields.mapping(spec, "selector"), fields.labels(pod)
+        )
+        terminating = fields.text(pod, "metadata", "deletionTimestamp")
+        if selected and node and not terminating and is_evictable(pod, node):
+            pods_by_node[node] = pods_by_node.get(node, 0) + 1
+    name = f"{namespace}/{fields.name(resource)}"
+    return BudgetStatus(name, fields.integer(resource, "status", "disruptionsAllowed"), pods_by_node)
+
+
+def _read_backup_age(
+    read_catalog: Callable[[], Catalog], configured_sources: Collection[str], limit: float
+) -> BackupAge:
+    try:
+        return verified_backup_age(read_catalog(), limit, configured_sources)
+    except DrkitError as error:
+        return BackupAge(error=error.message, limit=limit)
+
+
+def verified_backup_age(catalog: Catalog, limit: float | None, configured_sources: Collection[str] = ()) -> BackupAge:
+    """Return the oldest among the newest verified backups of each source, since a drill risks them all.
+
+    Databases and the cluster have separate recovery points. The current sources of a kind are therefore those that the
+    newest point of that kind stored or failed to store.
+
+    Args:
+        configured_sources: the sources and database servers to back up, to detect those that never were.
+    """
+    kind_by_source = {source.name: source.kind for point in catalog.points for source in point.summary.sources}
+    kinds = set(kind_by_source.values())
+    missing = [name for name in configured_sources if not any(_belongs_to(stored, name) for stored in kind_by_source)]
+    if missing or not kinds:
+        reason = f"{min(missing)} is not in any recovery point" if kinds else "there is no recovery point"
+        cause = f": {catalog.problems[0].message}" if catalog.problems else ""
+        return BackupAge(error=reason + cause, limit=limit)
+    times = []
+    for name in sorted({name for kind in kinds for name in _current_sources(catalog.points, kind)}):
+        verified = [point for point in catalog.points if name in point.verification_times()]
+        newest = next((point for point in verified if _is_available(point, name)), None)
+        if newest is None:
+            reason = "is not in a reachable vault" if verified else "has no verified recovery point (drkit verify)"
+            return BackupAge(error=f"{name} {reason}", limit=limit)
+        times.append(newest.created)
+    return BackupAge(min(times), limit=limit)
+
+
+def _belongs_to(name: str, configured: str) -> bool:
+    """Return whether a source is the configured one or a database of the configured server."""
+    return name == configured or ("/" in configured and selection.belongs_to(name, configured))
+
+
+def _is_available(point: Point, name: str) -> bool:
+    return any(
+        source.name == name and source.vault not in point.unreachable_vaults for source in point.complete_sources
+    )
+
+
+def _current_sources(points: Iterable[Point], kind: str) -> set[str]:
+    """Return the sources of a kind in the newest point that has any."""
+    for point in points:
+        names = {source.name for source in point.summary.sources if source.kind == kind}
+        if names:
+            return names
+    return set()
+
+
+def replication_problems(kube: KubeClient, clusters: Iterable[PostgresInfo]) -> Iterator[HealthProblem]:
+    """Yield a problem for each cluster with lagging replicas, skipping clusters that cannot be queried.
+
+    CloudNativePG reports a replica as ready even if it has stopped replicating. A failover to it would lose every write
+    since then.
+    """
+    for cluster in clusters:
+        replicas = [name for name in cluster.instances if name != cluster.primary]
+        if not cluster.primary or not replicas:
+            continue
+        try:
+            lagging = lagging_replicas(PodDatabase(kube, cluster.namespace, cluster.primary, "postgres"), replicas)
+        except (SourceFailed, StatementFailed):
+            continue
+        if lagging:
+            message = (
+                f"has replicas that lag behind {cluster.primary}: {', '.join(lagging)}; a failover would lose data"
+            )
+            yield HealthProblem(subject_name(CLUSTER, cluster.namespace, cluster.name), message)
+
+
+def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[str]:
+    """Return the replicas, by ``application_name``, that do not catch up in time.
+
+    Raises:
+        SourceFailed: the primary does not respond.
+        StatementFailed: the query failed.
+    """
+    session = primary.connect()
+    try:
+        deadline = time.monotonic() + _CATCH_UP_SECONDS
+        while True:
+            streaming = {str(name) for (name,) in session.execute(_STREAMING_QUERY)}
+            lagging = [replica for replica in replicas if replica not in streaming]
+            if not lagging or time.monotonic() > deadline:
+                return lagging
+            process.pause(_POLL_SECONDS)
+    finally:
+        session.close()

@@ -1,1 +1,0 @@
-"""Safety checks that limit the blast radius of a drill."""

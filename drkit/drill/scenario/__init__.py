@@ -1,1 +1,0 @@
-"""Scenario files: the YAML format that describes a drill."""

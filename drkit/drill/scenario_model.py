@@ -1,0 +1,468 @@
+"""The models of a scenario file and its fault kinds. A scenario is independent of any particular cluster.
+
+``Injection.options`` has all fields of the kind's option model, with times in seconds and sizes in bytes.
+``drkit.drill.choose_targets`` adds the keys listed in ``FaultKind.discovered``:
+
+- ``peers``: the addresses and pod ranges of the other nodes: ``["10.0.0.3", "10.42.1.0/24"]``.
+- ``servers``: the API endpoints: ``["10.0.0.2:6443"]``.
+- ``each_server``: one list of API endpoints per server.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, cast
+from urllib.parse import urlsplit
+
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationInfo,
+    WithJsonSchema,
+    create_model,
+    field_validator,
+    model_validator,
+)
+
+from drkit.common.config.sections import Model
+from drkit.common.config.time_formats import DURATION_PATTERN, try_parse_duration
+from drkit.drill.resolved_scenario import PATCHES_KEPT, PROBE_KINDS, SQL_WRITE
+
+if TYPE_CHECKING:
+    from typing import Self
+
+
+_SIZES = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
+_SIZE = re.compile(rf"([0-9]{{1,15}}) ?({'|'.join(_SIZES)})")
+MAX_SECONDS = 86400.0
+MAX_BYTES = 2**50
+
+
+_TIME_SCHEMA = {
+    "anyOf": [
+        {"type": "number", "minimum": 0, "maximum": MAX_SECONDS},
+        {"type": "string", "pattern": f"^(?:{DURATION_PATTERN})$"},
+    ]
+}
+_SIZE_SCHEMA = {
+    "anyOf": [
+        {"type": "integer", "minimum": 0, "maximum": MAX_BYTES},
+        {"type": "string", "pattern": f"^{_SIZE.pattern}$"},
+    ]
+}
+
+NODE, POD = "node", "pod"
+PEERS, SERVERS, EACH_SERVER = "peers", "servers", "each_server"
+
+MAX_PROBES = 20
+MAX_FAULTS = 10
+_HOST = r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
+_ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):([0-9]{{1,5}})")
+_MAX_PORT = 65535
+Host = Annotated[str, Field(pattern=rf"^{_HOST}\.?$", max_length=253)]
+ClusterName = Annotated[str, Field(pattern=r"^[a-z0-9.-]+/[a-z0-9.-]+$", max_length=320)]
+SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)]
+
+
+def parse_seconds(value: Any) -> float:
+    """Convert a number or a string such as ``15s`` to seconds.
+
+    Raises:
+        ValueError: the value is malformed or not between 0 and one day.
+    """
+    parsed = try_parse_duration(value)
+    if parsed is None or not 0 <= parsed <= MAX_SECONDS:
+        raise ValueError("expected a time up to a day, in seconds or such as 15s, 200ms, 2m")
+    return parsed
+
+
+def parse_bytes(value: Any) -> int:
+    """Convert a number or a string such as ``64Mi`` to bytes.
+
+    Raises:
+        ValueError: the value is malformed or out of range.
+    """
+    parsed: int | None = None
+    if isinstance(value, int) and not isinstance(value, bool):
+        parsed = value
+    elif isinstance(value, str) and (match := _SIZE.fullmatch(value)):
+        parsed = int(match[1]) * _SIZES[match[2]]
+    if parsed is None or not 0 <= parsed <= MAX_BYTES:
+        raise ValueError("expected a number of bytes, or such as 64Mi, 1Gi")
+    return parsed
+
+
+def _require_positive(value: float) -> float:
+    if value <= 0:
+        raise ValueError("expected more than 0 seconds")
+    return value
+
+
+Seconds = Annotated[float, BeforeValidator(parse_seconds), WithJsonSchema(_TIME_SCHEMA)]
+PositiveSeconds = Annotated[Seconds, AfterValidator(_require_positive)]
+Bytes = Annotated[int, BeforeValidator(parse_bytes), WithJsonSchema(_SIZE_SCHEMA)]
+
+
+class FaultOptions(Model):
+    """Base class of fault options. Field docstrings become descriptions in the JSON schema."""
+
+    model_config = ConfigDict(use_attribute_docstrings=True)
+
+
+class NoOptions(FaultOptions):
+    """This fault has no options."""
+
+
+class SlowNetworkOptions(FaultOptions):
+    """The delay and loss of outgoing packets."""
+
+    delay: Seconds = 0.0
+    """The delay added to each packet."""
+    jitter: Seconds = 0.0
+    """The maximum deviation from the delay."""
+    loss_percent: float = Field(default=0.0, ge=0, le=100)
+    """The percentage of packets to drop."""
+    to: Literal["peers", "all"] = "peers"
+    """Affect only packets to other nodes, or all packets, including SSH."""
+
+    @model_validator(mode="after")
+    def _check_effect(self) -> Self:
+        if not (self.delay or self.loss_percent):
+            raise ValueError("expected a delay, a loss_percent, or both")
+        if self.jitter > self.delay:
+            raise ValueError("expected a jitter that is no longer than the delay")
+        return self
+
+
+class FillDiskOptions(FaultOptions):
+    """The file system to fill and the space to leave free."""
+
+    path: str = Field(default="/var/lib/rancher", pattern=r"^(/[A-Za-z0-9._-]+)+$")
+    """A directory on the file system to fill."""
+    leave_bytes: Bytes = 0
+
+
+class PressMemoryOptions(FaultOptions):
+    """The memory to leave for other processes."""
+
+    leave_bytes: Bytes = 128 * 2**20
+
+
+class KillProcessOptions(FaultOptions):
+    """The process and the signal. Embedded ``etcd`` is k3s itself; ``postgres`` is the node's postmaster."""
+
+    process: Literal["etcd", "k3s", "containerd", "postgres"]
+    signal: Literal["KILL", "TERM", "STOP"] = "KILL"
+    """``STOP`` freezes the process until the revert."""
+
+
+class RestartServiceOptions(FaultOptions):
+    """The systemd unit to restart. On an agent, ``k3s`` stands for ``k3s-agent``."""
+
+    unit: str = Field(default="k3s", pattern=r"^[A-Za-z0-9][A-Za-z0-9:_.@-]*$", max_length=200)
+
+
+class DeletePodOptions(FaultOptions):
+    """How the pod is terminated."""
+
+    grace: int | None = Field(default=None, ge=0, le=3600)
+    """The grace period in seconds. Defaults to the pod's own."""
+
+
+@dataclass(frozen=True)
+class FaultKind:
+    """The definition of a fault kind.
+
+    Attributes:
+        target_type: ``node`` or ``pod``.
+        discovered: the options that are filled in from the cluster.
+    """
+
+    description: str
+    target_type: str
+    options: type[FaultOptions] = NoOptions
+    discovered: tuple[str, ...] = ()
+
+
+FAULT_KINDS: dict[str, FaultKind] = {
+    "power-off": FaultKind("power the server off, then on again", NODE),
+    "reset": FaultKind("hard-reset the server", NODE),
+    "detach": FaultKind("remove the node from the load balancer's targets", NODE),
+    "isolate": FaultKind("block traffic between the node and its peers", NODE, discovered=(PEERS,)),
+    "isolate-from-api": FaultKind("block traffic between the node and all API servers", NODE, discovered=(SERVERS,)),
+    "block-client": FaultKind(
+        "block traffic between the node and its current API server", NODE, discovered=(EACH_SERVER,)
+    ),
+    "slow-network": FaultKind("delay or drop the node's outgoing packets", NODE, SlowNetworkOptions, (PEERS,)),
+    "fill-disk": FaultKind("fill a file system on the node", NODE, FillDiskOptions),
+    "press-memory": FaultKind("allocate most of the node's memory", NODE, PressMemoryOptions),
+    "kill-process": FaultKind("send a signal to a process on the node", NODE, KillProcessOptions),
+    "restart-service": FaultKind("restart a systemd service on the node", NODE, RestartServiceOptions),
+    "upgrade-k3s": FaultKind("upgrade k3s on the node, as its installer does", NODE),
+    "delete-pod": FaultKind("delete a pod, which its controller then replaces", POD, DeletePodOptions),
+    "cordon": FaultKind("mark the node unschedulable", NODE),
+    "drain": FaultKind("cordon the node and evict its pods", NODE),
+}
+
+
+def _validate_address(value: str) -> str:
+    match = _ADDRESS.fullmatch(value)
+    if match is None or not 1 <= int(match[3]) <= _MAX_PORT:
+        raise ValueError("expected HOST:PORT, such as 198.51.100.7:443")
+    return value
+
+
+def validate_url(value: str) -> str:
+    """Return the URL if a probe can use it.
+
+    Raises:
+        ValueError: the URL is not HTTP(S), or has credentials, which would end up in the record.
+    """
+    try:
+        parts = urlsplit(value)
+        _ = parts.port
+    except ValueError:
+        raise ValueError("expected a URL such as https://docfast.example/health") from None
+    if parts.scheme not in {"http", "https"} or not parts.hostname or not value.isprintable() or " " in value:
+        raise ValueError("expected a URL such as https://docfast.example/health")
+    if parts.username is not None or parts.password is not None:
+        raise ValueError("expected no user and no password in the URL: it is written into the drill's record")
+    return value
+
+
+Address = Annotated[str, AfterValidator(_validate_address)]
+Url = Annotated[str, AfterValidator(validate_url)]
+
+
+class ScenarioModel(Model):
+    """Base class of scenario models. Field docstrings become descriptions in the JSON schema."""
+
+    model_config = ConfigDict(use_attribute_docstrings=True)
+
+
+class ProbeSpec(ScenarioModel):
+    """The settings common to all probes."""
+
+    kind: str
+    name: str | None = Field(default=None, pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._/:-]*$", max_length=100)
+    """The name in reports. Derived from the endpoint by default."""
+    every: Annotated[PositiveSeconds, Field(ge=0.02)] = 0.2
+    """The interval between requests, regardless of responses."""
+    timeout: Annotated[PositiveSeconds, Field(le=60)] = 2.0
+    """The time after which a request fails."""
+    window: Seconds | None = None
+    """The longest allowed outage. Without a window, the probe is recorded but not judged."""
+    session: bool = False
+    """Whether to use one long-lived connection in addition to new ones."""
+
+
+class HttpProbeSpec(ProbeSpec):
+    """A URL that must respond."""
+
+    kind: Literal["http"]
+    url: Url | None = None
+    """Defaults to every URL under ``health:`` in drkit.yaml."""
+    address: Address | None = None
+    """Overrides name resolution, for example to test one of several load balancers."""
+    session: bool = True
+
+
+class TcpProbeSpec(ProbeSpec):
+    """A port that must accept connections."""
+
+    kind: Literal["tcp"]
+    address: Address
+
+
+class SqlProbeSpec(ProbeSpec):
+    """The settings common to SQL probes. ``cluster`` defaults to the only CloudNativePG cluster.
+
+    Probes use a temporary database. A scenario cannot select an application's database.
+    """
+
+    cluster: ClusterName | None = None
+    session: bool = True
+    via: Literal["spared", "hit"] = "spared"
+    """Tunnel through an unaffected node (``spared``), or the affected one (``hit``) to share its partition."""
+
+
+class SqlReadProbeSpec(SqlProbeSpec):
+    """A query that must be answered."""
+
+    kind: Literal["sql-read"]
+    through: Literal["pooler", "service", "replicas"] | None = None
+    """``replicas`` is the ``-ro`` Service. Defaults to the pooler if there is one, otherwise to ``-rw``."""
+
+
+class SqlWriteProbeSpec(SqlProbeSpec):
+    """A write that must be acknowledged and must not be lost."""
+
+    kind: Literal["sql-write"]
+    through: Literal["pooler", "service"] | None = None
+
+
+class KubeApiProbeSpec(ProbeSpec):
+    """The ``/readyz`` endpoint of the API.
+
+    ``at`` selects the ``kubeconfig`` server, ``each`` server, the unaffected servers (``spared``), or the affected
+    worker's local proxy (``client``).
+    """
+
+    kind: Literal["kube-api"]
+    at: Literal["kubeconfig", "each", "spared", "client"] = "kubeconfig"
+    session: bool = True
+
+
+class DnsProbeSpec(ProbeSpec):
+    """A name that the cluster's DNS service must resolve, over TCP."""
+
+    kind: Literal["dns"]
+    host: Host = "kubernetes.default.svc.cluster.local."
+
+
+AnyProbe = Annotated[
+    HttpProbeSpec | TcpProbeSpec | SqlReadProbeSpec | SqlWriteProbeSpec | KubeApiProbeSpec | DnsProbeSpec,
+    Field(discriminator="kind"),
+]
+
+
+class NodeSelector(ScenarioModel):
+    """Selects a node: by default the first eligible match by name.
+
+    - ``worker``: a node without the control plane, preferably without a PostgreSQL primary.
+    - ``worker-with-primary``, ``with-primary``: the node of the PostgreSQL primary.
+    - ``control-plane``, ``etcd``: a server with that role.
+    - ``any``: any node, servers first.
+    """
+
+    node: Literal["worker", "worker-with-primary", "with-primary", "control-plane", "etcd", "any"]
+    name: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9.-]*$", max_length=253)
+    """Select only the node with this name."""
+    cluster: ClusterName | None = None
+    """The PostgreSQL cluster. Defaults to the only one."""
+    which: Literal["first", "each"] = "first"
+    """``each`` targets all matches in turn. ``after`` then counts from the end of the previous fault."""
+    of_at_least: int = Field(default=1, ge=1, le=99)
+    """The minimum number of matching nodes that the scenario requires."""
+
+
+class PodSelector(ScenarioModel):
+    """Selects a pod: by default the first ready match by name. ``any`` requires ``labels``."""
+
+    pod: Literal["primary", "replica", "pooler", "coredns", "any"]
+    namespace: str | None = Field(default=None, pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)
+    labels: dict[str, str] = Field(default={}, validate_default=True)
+    cluster: ClusterName | None = None
+    """The PostgreSQL cluster. Defaults to the only one."""
+    which: Literal["first", "each", "all"] = "first"
+    """``each`` targets all matches in turn, ``all`` targets them at once."""
+    of_at_least: int = Field(default=1, ge=1, le=99)
+
+    @field_validator("labels")
+    @classmethod
+    def _require_labels(cls, labels: dict[str, str], info: ValidationInfo) -> dict[str, str]:
+        if info.data.get("pod") == "any" and not labels:
+            raise ValueError("expected labels, such as {app: docfast}: otherwise every pod of the cluster matches")
+        return labels
+
+
+Selector = NodeSelector | PodSelector
+
+
+class FaultSpec(ScenarioModel):
+    """Base class of the generated fault models, which narrow ``on`` and ``options``."""
+
+    fault: str
+    on: Selector
+    """The target."""
+    after: Seconds = 0.0
+    """The time since the previous injection, or since the steady state for the first."""
+    lasts: PositiveSeconds = 60.0
+    """The time until the revert. The drill waits this long even if there is nothing to revert."""
+    options: FaultOptions = NoOptions()
+    """The options of this fault kind."""
+
+
+def _fault_model(kind: str) -> type[FaultSpec]:
+    definition = FAULT_KINDS[kind]
+    fields: dict[str, Any] = {
+        "fault": (Literal[kind], ...),
+        "on": (PodSelector if definition.target_type == POD else NodeSelector, ...),
+        "options": (definition.options, definition.options() if _has_valid_defaults(definition.options) else ...),
+    }
+    name = "".join(word.capitalize() for word in [*kind.split("-"), "fault"])
+    return cast("type[FaultSpec]", create_model(name, __base__=FaultSpec, __doc__=definition.description, **fields))
+
+
+def _has_valid_defaults(options: type[FaultOptions]) -> bool:
+    try:
+        options()
+    except ValueError:
+        return False
+    return True
+
+
+FAULTS: dict[str, type[FaultSpec]] = {kind: _fault_model(kind) for kind in FAULT_KINDS}
+if TYPE_CHECKING:
+    AnyFault = FaultSpec
+else:
+    AnyFault = Annotated[Union[tuple(FAULTS.values())], Field(discriminator="fault")]  # noqa: UP007 - built at run time
+
+
+class SteadyState(ScenarioModel):
+    """How long every probe has to succeed before the first fault."""
+
+    seconds: PositiveSeconds = Field(default=15.0, alias="for")
+
+
+class Scenario(ScenarioModel):
+    """A scenario file. The scenario is named after the file, without ``.yaml``."""
+
+    title: str = Field(min_length=1, max_length=100)
+    why: str = Field(default="", max_length=2000)
+    """The claim that the scenario tests."""
+    suite: tuple[SuiteName, ...] = ()
+    """The suites that include the scenario, as in `drkit drill run --suite nightly`."""
+    steady: SteadyState = SteadyState()
+    probes: list[AnyProbe] = Field(min_length=1, max_length=MAX_PROBES)
+    """The requests that simulate users throughout the drill."""
+    faults: list[AnyFault] = Field(min_length=1, max_length=MAX_FAULTS)
+    during: Literal["backup"] | None = None
+    """Run `drkit backup` during the faults. The backup must succeed."""
+    expect: tuple[Literal["promoted", "rescheduled"], ...] = ()
+    """The events that must occur."""
+    hold: tuple[Literal["no acknowledged write lost", "one primary", "patches kept"], ...] = ()
+    """The invariants that must hold at the end. Only patches that were applied at the start are checked."""
+    needed: int = Field(default=25, ge=1, le=1000)
+    """The number of consecutive successes that end an outage (5 seconds at the default rate).
+
+    With too few, one dead endpoint out of two splits a long outage into short ones that each fit the window.
+    """
+    settle: PositiveSeconds = 300.0
+    """How long the cluster may take to recover after the last revert."""
+    lab_only: bool = False
+    """Refuse the scenario outside a lab, regardless of ``drills.allow``."""
+
+    @field_validator("probes")
+    @classmethod
+    def _names_are_unique(cls, probes: list[AnyProbe]) -> list[AnyProbe]:
+        names = [probe.name for probe in probes if probe.name]
+        duplicates = sorted({name for name in names if names.count(name) > 1})
+        if duplicates:
+            raise ValueError(f"expected each name once; {', '.join(duplicates)} appears twice")
+        return probes
+
+    @field_validator("hold")
+    @classmethod
+    def _require_write_probe(cls, hold: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        probes = info.data.get("probes")
+        if set(hold) - {PATCHES_KEPT} and probes is not None and SQL_WRITE not in {probe.kind for probe in probes}:
+            raise ValueError("expected a probe of kind sql-write: this cannot be checked without writes")
+        return hold
+
+
+TAGS = frozenset({*PROBE_KINDS, *FAULT_KINDS})
+"""The union tags that pydantic adds to error locations. They are not keys in the file."""

@@ -1,1 +1,0 @@
-"""Recording of the changes in a cluster while a drill runs."""

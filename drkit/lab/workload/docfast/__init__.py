@@ -1,1 +1,0 @@
-"""The sample application. It runs in the lab's pods."""

@@ -1,1 +1,0 @@
-"""Notifications about failures, recoveries and missed runs, and pings to dead man's switches."""

@@ -1,1 +1,0 @@
-"""A sandbox for programs that run untrusted code; see ``command`` for its guarantees."""

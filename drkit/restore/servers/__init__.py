@@ -1,1 +1,0 @@
-"""Provisioning the servers of a restore and connecting to them."""

@@ -1,1 +1,0 @@
-"""Restoring the data of workloads: files of volumes, surviving volumes, and the dumps of command sources."""

@@ -1,0 +1,449 @@
+"""The plan actions that restore and verify the data of workloads: volume files and the dumps of command sources.
+
+A claim normally gets its volume when its first pod is scheduled. No pod may run yet, so drkit sets the
+scheduler's annotation ``volume.kubernetes.io/selected-node`` itself. It selects the replacement of the old node, so
+volumes that shared a node stay together.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster import volume_claims
+from drkit.cluster.commands.workload_pod import find_workload_pod
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exists
+from drkit.cluster.nodes import inventory, volume_archive
+from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.nodes.volume_archive import printable_name
+from drkit.cluster.volume_claims import ClaimAccess, VolumeDirectory
+from drkit.common import process
+from drkit.common.config.sections import CommandSourceConfig, Server
+from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.text_format import join_truncated, printable
+from drkit.points.archive_reader import ArchiveSubset, ChecksumReader, list_volume_files, open_checked, stream_archive
+from drkit.restore.context import retry_command
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.restore_report import UNVERIFIED
+from drkit.restore.engine.step_graph import DumpDetails, VolumeDetails
+from drkit.restore.objects.suspend_workloads import resume_patch
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
+from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from drkit.cluster.commands.workload_pod import WorkloadPod
+    from drkit.cluster.kube.api import KubeApi, KubeClient, Object
+    from drkit.cluster.nodes.node import Node
+    from drkit.cluster.nodes.volume_archive import VolumeFile
+    from drkit.cluster.volume_claims import Claim
+    from drkit.points.descriptor import SourceEntry
+    from drkit.restore.context import RestoreContext
+    from drkit.restore.engine.executor import StepCall
+    from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.restore.nodes.cluster_api import AdminApi
+    from drkit.restore.nodes.server_access import TargetMachines
+    from drkit.vault.vault import Vault
+
+
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+LOADING_ANNOTATION = "drkit.dev/loading"
+"""On a claim: the volume was empty when the named restore began to fill it, so that restore may start over."""
+_BIND_SECONDS = 600.0
+"""Includes the time for the provisioner to start in a new cluster."""
+_POLL_SECONDS = 1.0
+_BLOCK_BYTES = 256 * 1024
+_BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
+
+
+_MAX_LISTED_FILES = 5
+
+
+_START_SECONDS = 600.0
+_START_POLL_SECONDS = 2.0
+_MAX_LISTED_TABLES = 5
+_NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
+
+
+class VolumeSteps:
+    """The actions that load and verify volumes."""
+
+    def __init__(self, context: RestoreContext, machines: TargetMachines, admin_api: AdminApi) -> None:
+        self._context, self._machines, self._admin_api = context, machines, admin_api
+
+    def actions(self) -> dict[str, StepAction]:
+        """Return the actions by name."""
+        group = CONCURRENCY_GROUPS[cluster_plan.LOAD_VOLUME]
+        return {
+            cluster_plan.LOAD_VOLUME: StepAction(self._load, group),
+            cluster_plan.VERIFY_VOLUME: StepAction(self._verify, group),
+            cluster_plan.MERGE_FILES: StepAction(self._merge, group),
+        }
+
+    def _load(self, call: StepCall) -> dict[str, Any]:
+        api, details = self._admin_api.api(call), call.step.details_as(VolumeDetails)
+        source, claim_path = self._context.sources[details.source], _claim_path(_claim(call))
+        if self._report_missing_claim(call):
+            return {"skipped": True}
+        with self._open(call) as directory:
+            node, path = directory.node, directory.path
+            result = {"node": node.name, "path": path}
+            was_interrupted = (
+                fields.text(api.get(claim_path), "metadata", "annotations", LOADING_ANNOTATION) == call.restore
+            )
+            if not was_interrupted and _has_files(node, path):
+                if call.is_retry and list_volume(node, path).digest == source.details["digest"]:
+                    return result
+                if not details.survived:
+                    raise RestoreFailed(
+                        f"the volume of {details.claim} is not empty; nothing was changed",
+                        "stop what writes to it and move its files away, then continue with --resume",
+                    )
+                call.warn(f"{source.name} is not loaded: its volume still has its files")
+                return {**result, "skipped": True}
+            api.patch(claim_path, {"metadata": {"annotations": {LOADING_ANNOTATION: call.restore}}})
+            self._unpack(call, directory)
+            directory.require_mounted()
+        self._admin_api.api(call).patch(claim_path, {"metadata": {"annotations": {LOADING_ANNOTATION: None}}})
+        return result
+
+    def _report_missing_claim(self, call: StepCall) -> bool:
+        """Make the step partial and return True if its claim does not exist."""
+        if get_if_exists(self._admin_api.api(call), _claim_path(_claim(call))) is not None:
+            return False
+        details = call.step.details_as(VolumeDetails)
+        retry = f"create the claim, then: {retry_command(self._context.plan, details.source)}"
+        call.partial(details.source, reason=f"claim {details.claim} not found", retry=retry)
+        return True
+
+    def _unpack(self, call: StepCall, directory: VolumeDirectory) -> None:
+        source = self._context.sources[call.step.details.source]
+        with open_checked(self._context.vaults[source.vault], source) as reader:
+            blocks = _report_progress(iter(lambda: reader.read(_BLOCK_BYTES), b""), call, source.size)
+            try:
+                directory.node.pipe(volume_archive.replace_command(directory.path), blocks, size=source.size)
+            except SourceFailed as error:
+                while not error.transient and reader.read(_BLOCK_BYTES):
+                    pass  # a damaged archive makes tar fail before its checksum is known
+                raise
+
+    def _merge(self, call: StepCall) -> dict[str, Any]:
+        if self._report_missing_claim(call):
+            return {"skipped": True}
+        request, source = self._context.plan.request, self._context.sources[call.step.details.source]
+        prefer = FROM_BACKUP if request.expires else request.volumes  # a rehearsal's namespace is its own
+        with self._open(call) as directory:
+            vault = self._context.vaults[source.vault]
+            count, others = merge_files(directory, vault, source, request.paths or (".",), prefer=prefer)
+        call.note(f"{source.name}: files restored: {count}")
+        if others:
+            call.warn(f"{source.name}: kept what was added or changed since the backup: {format_names(others)}")
+        return {"files": count, **({UNVERIFIED: source.name} if others and prefer == KEEP_EXISTING else {})}
+
+    def _verify(self, call: StepCall) -> dict[str, Any]:
+        """Read the volume back as a backup would, and raise ``VerificationFailed`` if it differs."""
+        if any(call.results.get(need, {}).get("skipped") for need in call.step.needs):
+            return {"skipped": True}
+        source = self._context.sources[call.step.details.source]
+        with self._open(call) as directory:
+            actual = list_volume(directory.node, directory.path)
+        if actual.digest == source.details["digest"]:
+            return {"files": actual.files, "bytes": actual.size}
+        # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
+        with self._context.vaults[source.vault].open(source.archive) as reader:
+            expected = volume_archive.list_archive(ChecksumReader(reader, source))
+        differences = volume_archive.diff_listings(expected, actual) or ["the archive does not match its descriptor"]
+        raise VerificationFailed(
+            f"{source.name} differs from the backup: {', '.join(differences)}",
+            f"check what writes to {directory.path} on {directory.node.name}, then continue with --resume",
+        )
+
+    @contextmanager
+    def _open(self, call: StepCall) -> Iterator[VolumeDirectory]:
+        """Yield the directory of the step's claim, after provisioning and mounting its volume if necessary."""
+        api = self._admin_api.api(call)
+        try:
+            with ExitStack() as stack:
+                preferred = self._select_node(api, call)
+                _bind_claim(api, _claim(call), preferred)
+                access = ClaimAccess(api, _claim(call), cache(lambda name: self._connect(name, call, stack)))
+                with access.open(writable=True, preferred_node=preferred) as directory:
+                    if self._machines.planned and not directory.is_mount:  # a new node has no static volumes yet
+                        directory.node.pipe(["mkdir", "-m", "0777", "-p", "--", directory.path], (), size=0)
+                    yield directory
+        except SourceFailed as error:
+            if error.transient:
+                raise
+            raise RestoreFailed(error.message, error.hint or "fix the cause, then continue with --resume") from error
+
+    def _select_node(self, api: KubeApi, call: StepCall) -> str:
+        old = call.step.details_as(VolumeDetails).node
+        successor = next((name for name, planned in self._machines.planned.items() if planned.node == old), None)
+        preferred = old if successor is None else self._machines.machine(successor, call).name
+        return choose_node(inventory.list_nodes(api), preferred)
+
+    def _connect(self, node_name: str, call: StepCall, stack: ExitStack) -> Node | None:
+        if self._machines.planned:
+            names = (name for name in self._machines.planned if self._machines.machine(name, call).name == node_name)
+            return next((self._machines.node(name, call) for name in names), None)
+        target = self._context.config.clusters[self._context.plan.target]
+        members = inventory.merge_members((), inventory.list_nodes(self._admin_api.api(call)))
+        addresses = {member.name: member.address for member in members}
+        for host in (*target.servers, *target.agents):
+            if isinstance(host, Server) and host.address:
+                addresses[host.name] = host.address
+        if node_name not in addresses:
+            return None
+        node = connect_node(node_name, addresses[node_name], self._machines.ssh)
+        if isinstance(node, SshNode):
+            stack.callback(node.close)
+        return node
+
+
+def _bind_claim(api: KubeApi, claim: Claim, node_name: str) -> None:
+    """Have the claim's volume provisioned, and raise ``RestoreFailed`` unless it is bound in time."""
+    deadline = time.monotonic() + _BIND_SECONDS
+    while obj := get_if_exists(api, _claim_path(claim)):
+        if name := fields.text(obj, "spec", "volumeName"):
+            volumes = list_if_served(api, volume_claims.VOLUMES)
+            if any(fields.name(volume) == name and fields.mapping(volume, "spec", "claimRef") for volume in volumes):
+                return
+        elif not fields.text(obj, "metadata", "annotations", SELECTED_NODE):
+            # On every round: a CSI provisioner removes the annotation after a failure.
+            patch_if_exists(api, _claim_path(claim), {"metadata": {"annotations": {SELECTED_NODE: node_name}}})
+        if time.monotonic() > deadline:
+            raise RestoreFailed(
+                f"{'/'.join(claim)} got no volume on {node_name} within {_BIND_SECONDS:.0f} s",
+                "check kubectl describe pvc and the provisioner's log, then continue with --resume",
+            )
+        process.pause(_POLL_SECONDS)
+    raise RestoreFailed(f"claim {'/'.join(claim)} not found", "apply it, then continue with --resume")
+
+
+def choose_node(nodes: list[Object], preferred: str) -> str:
+    """Return the preferred node if it exists, otherwise the first schedulable one.
+
+    Raises:
+        RestoreFailed: no node is schedulable.
+    """
+    by_name: dict[str, Any] = {str(node["metadata"]["name"]): node.get("spec") or {} for node in nodes}
+    if preferred in by_name:
+        return preferred
+    for name, spec in sorted(by_name.items()):
+        taints = {taint.get("effect") for taint in spec.get("taints") or []}
+        if not spec.get("unschedulable") and not taints & _BLOCKING_TAINT_EFFECTS:
+            return name
+    raise RestoreFailed("no schedulable node for the volume", "check the nodes' taints: kubectl get nodes")
+
+
+def list_volume(node: Node, path: str) -> volume_archive.VolumeListing:
+    """List the files under a directory on a node, or raise ``SourceFailed``."""
+    return volume_archive.read_from_node(node, volume_archive.archive_command(path), volume_archive.list_archive)
+
+
+def _has_files(node: Node, path: str) -> bool:
+    command = volume_archive.first_entry_command(path)
+    return bool(volume_archive.read_from_node(node, command, lambda output: output.read(_BLOCK_BYTES)))
+
+
+def _report_progress(blocks: Iterator[bytes], call: StepCall, size: int) -> Iterator[bytes]:
+    sent = 0
+    for block in blocks:
+        sent += len(block)
+        call.task.update(sent, size)
+        yield block
+
+
+def _claim(call: StepCall) -> Claim:
+    namespace, _, name = call.step.details_as(VolumeDetails).claim.partition("/")
+    return namespace, name
+
+
+def _claim_path(claim: Claim) -> str:
+    return f"/api/v1/namespaces/{claim[0]}/persistentvolumeclaims/{claim[1]}"
+
+
+def merge_files(
+    directory: VolumeDirectory, vault: Vault, source: SourceEntry, paths: Sequence[str], *, prefer: str
+) -> tuple[int, list[str]]:
+    """Restore and verify the files under the paths. Idempotent, and deletes no other file.
+
+    The volume may be in use, so the files are unpacked in a staging directory and then renamed into place.
+
+    Args:
+        prefer: the value of ``--volumes``, which decides whether differing files are overwritten.
+
+    Returns:
+        The number of restored files, and the names of the remaining entries that differ from the backup.
+
+    Raises:
+        TargetNotEmpty: see ``select_writes``.
+        VerificationFailed: the archive is damaged, or a restored file differs from it.
+    """
+    node, path = directory.node, directory.path
+    command = volume_archive.subset_command(path, paths)
+    expected = list_volume_files(vault, source, paths)
+    current = volume_archive.read_from_node(node, command, volume_archive.index_archive)
+    writes = select_writes(expected, current, prefer=prefer)
+    try:
+        if writes:
+            subset = ArchiveSubset(vault, source, {".": expected["."], **writes})
+            node.pipe(volume_archive.stage_command(path), subset.blocks(), size=subset.size)
+            # Renaming a new directory moves its contents too.
+            roots = [name for name in writes if volume_archive.parents(name)[0] not in writes]
+            names = "".join(f"{name}\0" for name in roots).encode("utf-8", "surrogateescape")
+            node.pipe(volume_archive.publish_command(path, subset.link_targets), [names], size=len(names))
+    finally:
+        with suppress(SourceFailed):  # backups skip the staging directory, and the next attempt removes it
+            node.pipe(volume_archive.unstage_command(path), (), size=0)
+    actual = volume_archive.read_from_node(node, command, volume_archive.index_archive)
+    directory.require_mounted()
+    if mismatched := [name for name, file in writes.items() if not _matches(file, actual.get(name))]:
+        raise VerificationFailed(
+            f"{source.name}: restored files differ from the backup: {format_names(mismatched)}",
+            "stop the application that changes them, then restore again with --volumes backup",
+        )
+    others = [name for name, file in actual.items() if not _matches(file, expected.get(name))]
+    return sum(not file.is_directory for file in writes.values()), others
+
+
+def select_writes(
+    expected: Mapping[str, VolumeFile], current: Mapping[str, VolumeFile], *, prefer: str
+) -> dict[str, VolumeFile]:
+    """Return the entries to write.
+
+    Raises:
+        TargetNotEmpty: files differ and the user has not chosen a side, or only one side is a directory.
+    """
+    writes = {name: file for name, file in expected.items() if not _matches(file, current.get(name))}
+    conflicts = [name for name in writes if name in current]
+    if type_changes := [name for name in conflicts if writes[name].is_directory or current[name].is_directory]:
+        raise TargetNotEmpty(
+            f"a directory in only one of the volume and the backup: {format_names(type_changes)}; nothing was changed",
+            "rename these entries in the volume, then restore again",
+        )
+    if prefer == KEEP_EXISTING:
+        return {name: file for name, file in writes.items() if name not in current}
+    if conflicts and prefer != FROM_BACKUP:
+        raise TargetNotEmpty(
+            f"files exist and differ from the backup: {format_names(conflicts)}; nothing was changed",
+            "restore again with --volumes backup to overwrite them, or with --volumes existing to keep them",
+        )
+    return writes
+
+
+def _matches(file: VolumeFile, other: VolumeFile | None) -> bool:
+    return other is not None and (other.digest == file.digest or (file.is_directory and other.is_directory))
+
+
+def format_names(names: Iterable[str]) -> str:
+    """Format the first few file names for a message."""
+    return join_truncated([printable_name(name) for name in names], _MAX_LISTED_FILES)
+
+
+class CommandSteps:
+    """The action that loads the dump of a command source into its workload, and compares the record counts."""
+
+    def __init__(self, context: RestoreContext, admin_api: AdminApi) -> None:
+        self._context, self._admin_api = context, admin_api
+
+    def actions(self) -> dict[str, StepAction]:
+        """Return the actions by name."""
+        group = cluster_plan.CONCURRENCY_GROUPS[cluster_plan.LOAD_DUMP]
+        return {cluster_plan.LOAD_DUMP: StepAction(self._load, group, blocks_only_dependents=True)}
+
+    def _load(self, call: StepCall) -> dict[str, Any]:
+        plan, source = self._context.plan, self._context.sources[call.step.details.source]
+        retry = retry_command(plan, source.name)
+        try:
+            return self._load_and_compare(call, source, retry)
+        except SourceFailed as error:
+            if error.transient:
+                raise
+            # On the first run, --accept-data-loss is about the volumes that the plan names, not about this failure.
+            is_accepted = plan.request.accept_data_loss and call.is_retry
+            if plan.mode != PARTIAL and not is_accepted:  # the clients would be resumed on an empty database
+                hint = "fix the cause and continue with --resume, or go on without it: --resume --accept-data-loss"
+                raise RestoreFailed(f"{source.name}: {error.message}", hint) from error
+            call.partial(source.name, reason=error.message, retry=retry)
+            return {}
+
+    def _load_and_compare(self, call: StepCall, source: SourceEntry, retry: str) -> dict[str, Any]:
+        api, entry, plan = self._admin_api.api(call), self._source_config(call, source), self._context.plan
+        is_new = plan.mode != PARTIAL or bool(plan.request.objects)
+        pod = _start_workload(api, entry) if is_new else find_workload_pod(api, entry)
+        _require_own_storage(pod, plan)
+        pod.load(
+            lambda write: stream_archive(self._context.vaults[source.vault], source, write, call.task),
+            size=source.size,
+            has_oplog=source.details["oplog"],
+        )
+        if entry.commands:
+            call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
+            return {UNVERIFIED: source.name}
+        actual = pod.count()
+        missing = [
+            f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
+            for table, count in source.details["counts"].items()
+            if actual.get(table, -1) < count
+        ]
+        if missing and (pod.preset.exact or source.details["counts"].keys() - actual.keys()):
+            if not any(actual.values()):
+                raise SourceFailed(f"empty after the load: {join_truncated(missing, _MAX_LISTED_TABLES)}")
+            call.partial(source.name, reason=join_truncated(missing, _MAX_LISTED_TABLES), retry=retry)
+        elif missing:
+            call.warn(f"{source.name}: {join_truncated(missing, _MAX_LISTED_TABLES)}; the rest may have expired")
+        if is_new and entry.path and pod.claims():
+            # The application started on an empty database, and may have cached what it found.
+            path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
+            api.delete(path, uid=pod.pod["metadata"]["uid"])
+        return {pod.preset.unit: sum(actual.values()), **({UNVERIFIED: source.name} if missing else {})}
+
+    def _source_config(self, call: StepCall, source: SourceEntry) -> CommandSourceConfig:
+        """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
+        entry = CommandSourceConfig.model_validate(source.details["entry"])
+        for configured in self._context.config.command_sources:
+            if (configured.source, configured.preset) == (source.name, entry.preset):
+                entry = configured
+        return entry.model_copy(update={"workload": call.step.details_as(DumpDetails).workload})
+
+
+def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
+    """Keep a copy of a workload from overwriting the original's data, which is newer and may be in use."""
+    if plan.mode == PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values():
+        return  # the user has confirmed that the original is overwritten
+    shared = _NETWORK_STORAGE | {"hostPath"} if plan.mode == PARTIAL else _NETWORK_STORAGE
+    for volume in fields.items(pod.pod, "spec", "volumes"):
+        if volume["name"] in pod.data_volumes() and shared & volume.keys():
+            raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
+
+
+def _start_workload(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+    """Resume the workload ahead of its clients, and wait until it can take the dump."""
+    for plural in ("deployments", "statefulsets", "daemonsets"):
+        path = f"/apis/apps/v1/namespaces/{entry.workload.replace('/', f'/{plural}/')}"
+        if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
+            api.patch(path, patch)
+    deadline = time.monotonic() + _START_SECONDS
+    while True:
+        try:
+            return _find_ready_pod(api, entry)
+        except SourceFailed as error:
+            if time.monotonic() > deadline:
+                raise SourceFailed(f"not ready within {_START_SECONDS:.0f} s: {error.message}") from error
+        process.pause(_START_POLL_SECONDS)
+
+
+def _find_ready_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+    pod = find_workload_pod(api, entry)
+    if not fields.has_condition(pod.pod, "Ready"):
+        raise SourceFailed(f"pod {entry.namespace}/{fields.name(pod.pod)} is not ready")
+    pod.probe()
+    return pod

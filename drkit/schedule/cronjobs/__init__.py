@@ -1,1 +1,0 @@
-"""The scheduled jobs as Kubernetes CronJobs, rendered from ``drkit.yaml`` into a kustomize tree."""
