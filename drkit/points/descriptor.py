@@ -45,6 +45,9 @@ RESTORED = "restored"
 READ = "read"
 """A routine read of one vault's archives. It does not make a point verified, so retention ignores it."""
 
+_RENAMED_DETAILS = {"proof": "fingerprint", "lacking": "unreadable"}
+"""Keys of ``SourceEntry.details`` in older descriptors, with their current names."""
+
 
 @dataclass(frozen=True)
 class SourceEntry:
@@ -199,13 +202,18 @@ def _has_only_databases(document: Any) -> bool:
 def _parse_descriptor(body: dict[str, Any]) -> Descriptor:
     if body.get("format") != FORMAT:
         raise VerificationFailed(f"a descriptor has format {body.get('format')!r}; this version reads {FORMAT}")
-    sources = tuple(SourceEntry(**entry) for entry in body["sources"])
+    sources = tuple(_parse_source(entry) for entry in body["sources"])
     fields = {name: body[name] for name in ("id", "cluster", "created", "finished", "versions")}
     volumes = tuple(body.get("volumes", ()))  # absent from older descriptors, like "earlier"
     warnings, earlier = tuple(body["warnings"]), body.get("earlier", {})
     return Descriptor(
         **fields, sources=sources, warnings=warnings, volumes=volumes, earlier=earlier, **_parse_review_fields(body)
     )
+
+
+def _parse_source(entry: dict[str, Any]) -> SourceEntry:
+    details = {_RENAMED_DETAILS.get(key, key): value for key, value in dict(entry.get("details", {})).items()}
+    return SourceEntry(**{**entry, "details": details})
 
 
 def _parse_review_fields(body: dict[str, Any]) -> dict[str, Any]:

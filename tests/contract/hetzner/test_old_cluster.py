@@ -12,6 +12,7 @@ from drkit.providers import naming
 from drkit.providers.provider import ADOPTED, CREATED
 from tests import old_cluster
 from tests.contract.hetzner.restore_steps import run_restore_steps
+from tests.lab.waiting import until
 from tests.old_cluster import RESTORE, client, create_old_cluster, delete_resources, project_state, requested_resources
 
 if TYPE_CHECKING:
@@ -144,6 +145,7 @@ def test_name_of_an_unrelated_server_is_not_taken_over(api: HetznerStandIn, prov
     document = create_old_cluster(api)
     delete_resources(api, "servers")
     client(api).request("POST", "/servers", json={"name": "k3s-w1", "server_type": "cax11", "image": "debian-13"})
+    until(lambda: project_state(api)["servers"]["k3s-w1"]["status"] == "running")
     desired = requested_resources(document, replace=True)
     with pytest.raises(PreflightFailed, match="k3s-w1"):
         provider.check(desired)
