@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: One agent cannot reach the API server
-why: >-
+description: >-
   With a single server, an agent has to tolerate a short loss of the API. 30 s is less than any grace period, so
   nothing should fail.
 suite: [nightly]

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The primary fails while a backup runs
-why: >-
+description: >-
   A backup that is hit by a failover either restarts on the new primary or reports a failure. It never seals a partial
   dump.
 suite: [weekly]

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The load balancer loses a target
-why: >-
+description: >-
   One target can carry all traffic, and a re-added target receives traffic only once it is healthy.
 suite: [nightly]
 probes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The control plane loses power
-why: >-
+description: >-
   Tests a claim of the reference cluster: while its only server is down, nothing can be scheduled or promoted, but
   running workloads keep serving.
 suite: [nightly, claims]

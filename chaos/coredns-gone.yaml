@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: All CoreDNS pods are killed
-why: >-
+description: >-
   Names resolve again as soon as new pods run, and HTTP requests do not depend on DNS in the meantime.
 suite: [nightly]
 probes:

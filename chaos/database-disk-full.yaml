@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The disk of the primary's node is full
-why: >-
+description: >-
   PostgreSQL stops when it cannot write its WAL, and must not lose acknowledged writes. A failover is not expected:
   a replica has the same data and often just as little space.
 suite: [weekly]

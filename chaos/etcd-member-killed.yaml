@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: An etcd member is killed
-why: >-
+description: >-
   etcd restarts automatically with all acknowledged writes, and applications are not affected.
 suite: [nightly]
 probes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: k3s is restarted on a server
-why: >-
+description: >-
   Containers keep running without k3s, so a few seconds of API downtime do not affect applications.
 suite: [nightly]
 probes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: k3s is upgraded on every node
-why: >-
+description: >-
   An upgrade restarts k3s node by node and reapplies its packaged manifests. Manual patches, such as the CoreDNS
   replica count, are lost unless they are made persistent.
 suite: [upgrades]

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: A worker runs out of memory
-why: >-
+description: >-
   Pods are evicted by the kubelet or killed by the kernel, and the rest of the cluster takes over their load.
 suite: [weekly]
 probes:

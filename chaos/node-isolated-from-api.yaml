@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: A worker is isolated from the API only
-why: >-
+description: >-
   The cluster considers the node dead and reschedules its pods while they are still serving. Users must not notice.
 suite: [weekly]
 probes:

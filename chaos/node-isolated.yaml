@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The node with the primary is isolated from its peers
-why: >-
+description: >-
   Tests for split brain: the old primary keeps running after a replica is promoted. Clients that still reach it can
   write to it, and those writes are lost when it rejoins.
 suite: [weekly]

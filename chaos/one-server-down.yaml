@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: One of three servers loses power
-why: >-
+description: >-
   With three servers, etcd keeps its quorum: the API stays available and pods can be rescheduled.
 suite: [three-servers]
 probes:
@@ -8,7 +8,7 @@ probes:
   # Allows for a failover: in a cluster without workers, the server may also run the primary.
   - {kind: sql-write, window: 60s}
   # Probes the remaining servers. If the etcd leader died, an election takes about a second.
-  - {kind: kube-api, at: spared, window: 15s}
+  - {kind: kube-api, at: unaffected, window: 15s}
 faults:
   # Needs three servers: with two, losing one breaks the etcd quorum.
   - {fault: power-off, on: {node: control-plane, of_at_least: 3}, lasts: 2m}

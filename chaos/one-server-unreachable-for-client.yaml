@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: One agent cannot reach one of several API servers
-why: >-
+description: >-
   After more than one failure in 10 s, the agent's local proxy must switch to another server.
   Other clients must not be affected.
 suite: [three-servers]

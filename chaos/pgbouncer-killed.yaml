@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: A PgBouncer is killed
-why: >-
+description: >-
   With two pooler instances, clients that lose their connection reconnect to the other instance.
 suite: [nightly]
 probes:

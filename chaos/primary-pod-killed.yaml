@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The PostgreSQL primary's pod is killed
-why: >-
+description: >-
   The operator promotes the replica when PostgreSQL dies on a healthy node.
 suite: [nightly]
 probes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The workers are drained, one after the other
-why: >-
+description: >-
   Maintenance is safe during business hours: with disruption budgets, two replicas of everything and a database
   switchover, a drain costs a few seconds at most.
 suite: [weekly]

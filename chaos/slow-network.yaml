@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The network between nodes is slow and loses packets
-why: >-
+description: >-
   Latency alone must not trigger a failover. Leases and health checks have to tolerate a degraded data center
   network.
 suite: [weekly]

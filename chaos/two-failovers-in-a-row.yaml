@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The primary fails, and then its successor
-why: >-
+description: >-
   A failover is complete only when the next one would work too: the old primary must rejoin as a replica within
   90 seconds.
 suite: [weekly]

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: A worker loses power
-why: >-
+description: >-
   Tests a claim of the reference cluster: when one of two workers fails, every page responds again within 15 s.
 suite: [nightly, claims]
 probes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=scenario.schema.json
 title: The worker with the PostgreSQL primary loses power
-why: >-
+description: >-
   Tests a claim of the reference cluster: CloudNativePG promotes the replica, pages respond again within 15 s, and no
   acknowledged write is lost.
 suite: [nightly, claims]

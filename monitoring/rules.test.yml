@@ -7,13 +7,13 @@ tests:
     interval: 5m
     input_series:
       - {series: 'drkit_collected_timestamp_seconds{cluster="docfast"}', values: "0+300x300"}
-      - {series: 'drkit_standing{cluster="docfast",verdict="would be lost"}', values: "0x300"}
+      - {series: 'drkit_status{cluster="docfast",verdict="would be lost"}', values: "0x300"}
       - {series: 'drkit_vault_up{cluster="docfast",vault="cluster"}', values: "1x300"}
       - {series: 'drkit_source_copies{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "9x300"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "0x71 21600x71 43200x71 64800x71"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "25200x300"}
       - {series: 'drkit_source_result{cluster="docfast",source="database/a",kind="database",vault="databases",result="failed"}', values: "0x300"}
-      - {series: 'drkit_source_proven_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "1x300"}
+      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a",kind="database",vault="databases"}', values: "1x300"}
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="restored"}', values: "0x300"}
       - {series: 'drkit_restore_success{cluster="docfast",target="spare"}', values: "1x300"}
       - {series: 'drkit_drill_outcome{cluster="docfast",scenario="worker-down",outcome="lost"}', values: "0x300"}
@@ -30,8 +30,8 @@ tests:
       - {eval_time: 23h, alertname: DrkitSourceTooOld, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitSourceFailed, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitVaultDown, exp_alerts: []}
-      - {eval_time: 23h, alertname: DrkitNotProven, exp_alerts: []}
-      - {eval_time: 23h, alertname: DrkitSourceNotProven, exp_alerts: []}
+      - {eval_time: 23h, alertname: DrkitNotVerified, exp_alerts: []}
+      - {eval_time: 23h, alertname: DrkitSourceNotVerified, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitRestoreFailed, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitDrillLostData, exp_alerts: []}
       - {eval_time: 23h, alertname: DrkitDrillExceeded, exp_alerts: []}
@@ -71,8 +71,8 @@ tests:
       - {series: 'drkit_source_copies{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/new"}', values: "1x50"}
-      - {series: 'drkit_source_proven_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
-      - {series: 'drkit_standing{cluster="docfast",verdict="would be lost"}', values: "1x50"}
+      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/new"}', values: "0x50"}
+      - {series: 'drkit_status{cluster="docfast",verdict="would be lost"}', values: "1x50"}
     alert_rule_test:
       - eval_time: 2h
         alertname: DrkitSourceNeverBackedUp
@@ -169,7 +169,7 @@ tests:
       - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11 3x275 _x11"}
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
       - {series: 'drkit_source_age_limit_seconds{cluster="docfast",source="database/a"}', values: "25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11 25200x275 _x11"}
-      - {series: 'drkit_source_proven_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
+      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11 0x275 _x11"}
     alert_rule_test:
       - eval_time: 23h45m
         alertname: DrkitSourceTooOld
@@ -180,7 +180,7 @@ tests:
               description: "The backup is older than the vault's schedule allows. Backups are failing or not running."
               runbook: runbooks/alerts/backup-is-late.md
       - eval_time: 193h
-        alertname: DrkitSourceNotProven
+        alertname: DrkitSourceNotVerified
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
@@ -193,24 +193,24 @@ tests:
     input_series:
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="any"}', values: "0x2400"}
       - {series: 'drkit_verification_timestamp_seconds{cluster="docfast",level="restored"}', values: "0x2400"}
-      - {series: 'drkit_proof_age_limit_seconds{cluster="docfast"}', values: "691200x2400"}
+      - {series: 'drkit_verification_age_limit_seconds{cluster="docfast"}', values: "691200x2400"}
       - {series: 'drkit_source_copies{cluster="docfast",source="database/a"}', values: "3x2400"}
-      - {series: 'drkit_source_proven_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
+      - {series: 'drkit_source_verified_timestamp_seconds{cluster="docfast",source="database/a"}', values: "0x2400"}
       - {series: 'drkit_escrow_timestamp_seconds{cluster="docfast"}', values: "0x2400"}
       - {series: 'drkit_uncovered_volumes{cluster="docfast"}', values: "2x2400"}
     alert_rule_test:
-      - {eval_time: 192h, alertname: DrkitNotProven, exp_alerts: []}
+      - {eval_time: 192h, alertname: DrkitNotVerified, exp_alerts: []}
       - eval_time: 194h
-        alertname: DrkitNotProven
+        alertname: DrkitNotVerified
         exp_alerts:
           - exp_labels: {cluster: docfast, severity: warning}
             exp_annotations:
               summary: "docfast: the last deep verification is 8d 2h 0m 0s old"
               description: "`drkit verify --deep` is failing or not running."
               runbook: runbooks/alerts/not-verified.md
-      - {eval_time: 191h, alertname: DrkitSourceNotProven, exp_alerts: []}
+      - {eval_time: 191h, alertname: DrkitSourceNotVerified, exp_alerts: []}
       - eval_time: 193h
-        alertname: DrkitSourceNotProven
+        alertname: DrkitSourceNotVerified
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/a, severity: warning}
             exp_annotations:
@@ -302,14 +302,14 @@ tests:
       - {series: 'drkit_source_last_success_timestamp_seconds{cluster="docfast",source="database/shop"}', values: "14400x60"}
     alert_rule_test:
       - eval_time: 1h
-        alertname: DrkitDatedAhead
+        alertname: DrkitTimestampInFuture
         exp_alerts:
           - exp_labels: {cluster: docfast, source: database/shop, severity: warning}
             exp_annotations:
               summary: "docfast: the newest backup of database/shop is dated 3h 0m 0s in the future"
               description: "The clock was wrong during the backup. DrkitSourceTooOld cannot fire until that time has passed."
               runbook: runbooks/alerts/backup-is-late.md
-      - {eval_time: 3h30m, alertname: DrkitDatedAhead, exp_alerts: []}
+      - {eval_time: 3h30m, alertname: DrkitTimestampInFuture, exp_alerts: []}
 
   - name: shrinkage alerts until it is accepted
     interval: 5m

@@ -16,7 +16,7 @@ groups:
           (drkit_job_last_end_timestamp_seconds - drkit_job_last_start_timestamp_seconds)[15d:1h])), 12 * 3600)
 
       - alert: DrkitWouldBeLost
-        expr: drkit_standing{verdict="would be lost"} == 1
+        expr: drkit_status{verdict="would be lost"} == 1
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -80,10 +80,10 @@ groups:
           description: "Backups to this vault and restores from it will fail."
           runbook: runbooks/alerts/vault-down.md
 
-      - alert: DrkitNotProven
+      - alert: DrkitNotVerified
         expr: >-
           time() - max by (cluster) (drkit_verification_timestamp_seconds{level="restored"})
-          > max by (cluster) (drkit_proof_age_limit_seconds)
+          > max by (cluster) (drkit_verification_age_limit_seconds)
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -91,9 +91,9 @@ groups:
           description: "`drkit verify --deep` is failing or not running."
           runbook: runbooks/alerts/not-verified.md
 
-      - alert: DrkitSourceNotProven
+      - alert: DrkitSourceNotVerified
         expr: >-
-          last_over_time(drkit_source_proven_timestamp_seconds[3h]) == 0
+          last_over_time(drkit_source_verified_timestamp_seconds[3h]) == 0
           and last_over_time(drkit_source_copies[3h]) > 0
         for: 8d
         labels: {severity: warning}
@@ -158,7 +158,7 @@ groups:
           description: "The pod is hung or waiting for its volume or node, or the CronJob is suspended or deleted."
           runbook: runbooks/alerts/jobs-not-running.md
 
-      - alert: DrkitDatedAhead
+      - alert: DrkitTimestampInFuture
         expr: drkit_source_last_success_timestamp_seconds - time() > 3600
         for: 15m
         labels: {severity: warning}

@@ -1,4 +1,4 @@
-"""A node whose ``/etc``, ``/var``, ``/root`` and ``/srv`` are a test's directories: drkit's own scripts run on it."""
+"""A node whose ``/etc``, ``/var``, ``/run``, ``/root`` and ``/srv`` are a test's directories, for drkit's scripts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _UNSHARE = ("unshare", "--map-root-user", "--mount")
 _ENTER = """
 cd "$1" && shift || exit 1
-for name in var root srv etc; do mount --no-mtab --no-canonicalize --bind "./$name" "/$name" || exit 1; done
+for name in var run root srv etc; do mount --no-mtab --no-canonicalize --bind "./$name" "/$name" || exit 1; done
 PATH=/srv/bin:$PATH exec "$@"
 """
 
@@ -42,7 +42,7 @@ class DirectoryNode(LocalNode):
             pytest.skip("this machine does not allow user namespaces")
         super().__init__(root.name)
         self.root = root
-        for name in ("etc", "var", "root", "srv"):
+        for name in ("etc", "var", "run", "root", "srv"):
             (root / name).mkdir(parents=True)
         for name, text in {"/srv/bin/systemctl": "#!/bin/sh\n", "/srv/bin/sync": "#!/bin/sh\n", **files}.items():
             self.path(name).parent.mkdir(parents=True, exist_ok=True)

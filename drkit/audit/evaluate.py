@@ -44,7 +44,7 @@ _NEXT_STEPS: Final = (
     ),
     (
         "run three servers (always an odd number) with embedded etcd on different hosts",
-        "point agents and kubeconfigs at all servers: use a load balancer on port 6443, or round-robin DNS",
+        "point agents and kubeconfigs at all servers: use a load balancer for the API, or round-robin DNS",
     ),
     (
         "run etcd on three dedicated machines (disable-apiserver, disable-controller-manager, disable-scheduler)",

@@ -20,6 +20,7 @@ from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.k3s_settings import read_matching_files
 from drkit.common import safe_yaml
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
@@ -53,22 +54,17 @@ _LISTENER_FILE: Final = "dynamic-cert.json"
 AUTHORITY: Final = "-authority"
 """CAs have their own kinds because they last ten years and a restart does not renew them."""
 
-_TLS_DIRECTORY: Final = "/var/lib/rancher/k3s/server/tls"
-_CERTIFICATE_FILES: Final = (
-    f"{_TLS_DIRECTORY}/*.crt",
-    f"{_TLS_DIRECTORY}/etcd/*.crt",
-    f"{_TLS_DIRECTORY}/dynamic-cert.json",
-)
+_CERTIFICATE_FILES: Final = ("*.crt", "etcd/*.crt", _LISTENER_FILE)
 _CONFIG_FILES: Final = (
     *k3s.unit_paths(k3s.SERVER_UNIT),
     *k3s.environment_paths(k3s.SERVER_UNIT),
     k3s.CONFIG,
     k3s.drop_in_pattern(k3s.CONFIG),
 )
-_METRICS_SCRIPT: Final = f"""
+_METRICS_SCRIPT: Final = """
 curl --silent --fail --max-time 5 http://127.0.0.1:2381/metrics ||
-exec curl --silent --show-error --fail --max-time 10 --cacert {_TLS_DIRECTORY}/etcd/server-ca.crt \\
-    --cert {_TLS_DIRECTORY}/etcd/client.crt --key {_TLS_DIRECTORY}/etcd/client.key https://127.0.0.1:2379/metrics
+exec curl --silent --show-error --fail --max-time 10 --cacert "$1/etcd/server-ca.crt" \\
+    --cert "$1/etcd/client.crt" --key "$1/etcd/client.key" https://127.0.0.1:2379/metrics
 """
 """The embedded etcd serves metrics on a loopback port, and on its client port with a client certificate."""
 _DEADLINE_SECONDS: Final = 30.0
@@ -201,7 +197,7 @@ def with_k3s_args(snapshot: AuditSnapshot, hosts: Iterable[Node]) -> AuditSnapsh
     by_node = {}
     for node in hosts:
         with suppress(DrkitError, DeadlineExceeded):
-            by_node[node.name] = parse_k3s_args(detect.read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
+            by_node[node.name] = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
     return replace(snapshot, k3s_args=by_node)
 
 
@@ -220,21 +216,22 @@ def _inspect_server(machine: ClusterMember, cluster: ClusterConfig) -> _ServerIn
     result = _ServerInspection()
     node = connect_node(machine.name, machine.address, cluster.ssh)
     try:
-        result.k3s_args = parse_k3s_args(detect.read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
-        result.datastore = str(detect.detect_datastore(detect.inspect_server(node)))
-        result.certificates = tuple(
-            parse_certificates(machine.name, detect.read_matching_files(node, _CERTIFICATE_FILES))
-        )
+        result.k3s_args = parse_k3s_args(read_matching_files(node, _CONFIG_FILES), k3s.SERVER_UNIT)
+        server = detect.inspect_server(node)
+        result.datastore = str(detect.detect_datastore(server))
+        tls = f"{server.settings.server_directory}/tls"
+        files = read_matching_files(node, [f"{tls}/{pattern}" for pattern in _CERTIFICATE_FILES])
+        result.certificates = tuple(parse_certificates(machine.name, files))
         if result.datastore == "embedded-etcd":
-            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node))
+            result.etcd = parse_etcd_usage(machine.name, _fetch_metrics(node, tls))
     except (DrkitError, DeadlineExceeded) as error:
         message = error.message if isinstance(error, DrkitError) else str(error)
         result.problem = message if machine.name in message else f"{machine.name}: {message}"
     return result
 
 
-def _fetch_metrics(node: Node) -> str:
-    result = node.run(("sh", "-c", _METRICS_SCRIPT), deadline=_DEADLINE_SECONDS)
+def _fetch_metrics(node: Node, tls_directory: str) -> str:
+    result = node.run(("sh", "-c", _METRICS_SCRIPT, "sh", tls_directory), deadline=_DEADLINE_SECONDS)
     if result.status != 0:
         raise SourceFailed(f"{node.name}: cannot read etcd metrics: {tail(result.stderr)}")
     return result.stdout.decode(errors="replace")

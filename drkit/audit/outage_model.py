@@ -336,13 +336,13 @@ def unresponsive_target_time(check: HealthCheckTiming) -> DurationRange:
     This takes ``retries`` checks, one every ``interval``, plus the ``timeout`` of the last: at most 55 s with 15/10/3,
     and 10 s with 3/1/3. Source: Hetzner Cloud API, load balancers, health check.
     """
-    interval, retries, timeout = check.interval.value, check.retries.value, check.timeout.value
+    interval, retries, timeout = check.interval.value, check.threshold, check.timeout.value
     return DurationRange(interval * (retries - 1) + timeout, interval * retries + timeout)
 
 
 def refusing_target_time(check: HealthCheckTiming) -> DurationRange:
     """Return the time until a load balancer stops using a target that refuses connections."""
-    return DurationRange(check.interval.value * (check.retries.value - 1), check.interval.value * check.retries.value)
+    return DurationRange(check.interval.value * (check.threshold - 1), check.interval.value * check.threshold)
 
 
 def probe_failure_time(times: KubeletProbeTiming) -> DurationRange:

@@ -218,15 +218,20 @@ def _error_exit(*, as_json: bool) -> Iterator[None]:
         sys.stderr.close()  # the reader closed the pipe, so exit quietly
         raise typer.Exit(1) from None
     except Exception as error:  # noqa: BLE001 - report unexpected errors with the documented exit code
-        from drkit.common import progress
-
         if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
             message = f"this machine's disk is full: {error}"
             _fail(PreflightFailed(message, "free disk space; see df -h"), as_json=as_json)
-        for frame in traceback.format_tb(error.__traceback__):
-            progress.buffer_message(frame.rstrip())
-        hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
-        _fail(DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint), as_json=as_json)
+        _fail(unexpected_error(error), as_json=as_json)
+
+
+def unexpected_error(error: Exception) -> DrkitError:
+    """Return the error to report for a bug, and keep its traceback for the support bundle."""
+    from drkit.common import progress
+
+    for frame in traceback.format_tb(error.__traceback__):
+        progress.buffer_message(frame.rstrip())
+    hint = "please report this bug with the file from drkit support-bundle; --debug shows the traceback"
+    return DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint)
 
 
 def _interrupt(number: int, _: object) -> None:
@@ -237,9 +242,14 @@ def _interrupt(number: int, _: object) -> None:
     raise KeyboardInterrupt
 
 
-def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
+def print_debug_traceback() -> None:
+    """With ``--debug``, print the exception that is being handled."""
     if os.environ.get(DEBUG_VARIABLE) == "1":
         _print_error(mask_credentials(traceback.format_exc().rstrip()))
+
+
+def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
+    print_debug_traceback()
     if as_json:
         show_json(error_as_json(error))
     _print_error(error.message, error.hint, prefix="error: ", code=error.exit_code)

@@ -119,7 +119,9 @@ def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: PastRun | N
 
 
 def _verdict_cells(last: PastRun | None) -> list[str]:
-    return ["never run", ""] if last is None else [printable(last.outcome), printable(last.started)]
+    from drkit.drill.verdict import outcome_label
+
+    return ["never run", ""] if last is None else [printable(outcome_label(last.outcome)), printable(last.started)]
 
 
 @handle_errors

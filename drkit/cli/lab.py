@@ -139,10 +139,13 @@ def balancer(
     except ValueError as error:
         raise UsageError(f"Hetzner does not support this health check: {error}") from error
 
-    from drkit.lab import containers, docker_engine, running_lab
-    from drkit.lab.topology import ContainerRole
+    from drkit.lab import docker_engine
 
     client = docker_engine.connect()
+
+    from drkit.lab import containers, running_lab
+    from drkit.lab.topology import ContainerRole
+
     layout = containers.find_lab(client, name)
     container = None if layout is None else containers.find_container(client, layout.first(ContainerRole.BALANCER).name)
     if container is None:

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any, Final
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.cluster import k3s
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult, resolve_patches
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common import safe_yaml
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
 
 
-MANIFESTS: Final = f"{k3s.DATA_DIRECTORY}/server/manifests"
 _OWNER_ANNOTATION: Final = "objectset.rio.cattle.io/owner-name"
 """The annotation in which k3s records the AddOn of an object."""
 _VALID_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?\Z")
@@ -123,11 +122,11 @@ def _addon_name(patch: ResolvedPatch, api: KubeApi) -> str:
 
 
 def ensure_skip_files(
-    nodes: Sequence[Node], owned_addons: Iterable[OwnedAddon], *, dry_run: bool, directory: str = MANIFESTS
+    nodes: Sequence[Node], owned_addons: Iterable[OwnedAddon], *, dry_run: bool
 ) -> Iterator[PatchResult]:
     """Create missing ``.skip`` files, and yield a result for each AddOn and server."""
 
-    def ensure(node: Node, addon: OwnedAddon) -> PatchResult:
+    def ensure(node: Node, addon: OwnedAddon, directory: str) -> PatchResult:
         manifest = f"{directory}/{addon.name}.yaml"
         result = PatchResult(addon.number, f"{addon.name}.yaml.skip on {node.name}", DRIFTED if dry_run else APPLIED)
         if node.read(f"{manifest}.skip") is not None:
@@ -142,16 +141,11 @@ def ensure_skip_files(
 
 
 def ensure_manifests(
-    nodes: Sequence[Node],
-    owned_addons: Iterable[OwnedAddon],
-    api: KubeApi,
-    *,
-    dry_run: bool,
-    directory: str = MANIFESTS,
+    nodes: Sequence[Node], owned_addons: Iterable[OwnedAddon], api: KubeApi, *, dry_run: bool
 ) -> Iterator[PatchResult]:
     """Write outdated replacement manifests from the live objects, and yield a result for each AddOn and server."""
 
-    def ensure(node: Node, addon: OwnedAddon) -> PatchResult:
+    def ensure(node: Node, addon: OwnedAddon, directory: str) -> PatchResult:
         path, manifest = f"{directory}/{OWNED_MANIFEST_PREFIX}{addon.name}.yaml", f"{directory}/{addon.name}.yaml"
         result = PatchResult(
             addon.number, f"{OWNED_MANIFEST_PREFIX}{addon.name}.yaml on {node.name}", DRIFTED if dry_run else APPLIED
@@ -178,14 +172,14 @@ def _read_packaged(node: Node, manifest: str) -> bytes:
 
 
 def _run_on_server(
-    action: Callable[[Node, OwnedAddon], PatchResult], node: Node, addon: OwnedAddon, file: str
+    action: Callable[[Node, OwnedAddon, str], PatchResult], node: Node, addon: OwnedAddon, file: str
 ) -> PatchResult:
     """Run an action for one file, and turn errors into a ``refused`` result."""
     subject = f"{file} on {node.name}"
     if not _VALID_NAME.match(addon.name):  # the name may come from the API and becomes a path
         return PatchResult(addon.number, subject, REFUSED, reason="invalid AddOn name")
     try:
-        return action(node, addon)
+        return action(node, addon, f"{read_k3s_settings(node).server_directory}/manifests")
     except (DrkitError, DeadlineExceeded, ValueError) as error:
         return PatchResult(addon.number, subject, REFUSED, reason=str(error))
 

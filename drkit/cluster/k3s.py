@@ -296,6 +296,11 @@ def node_api_port(node: Mapping[str, Any]) -> int:
     return _node_port(node, "https-listen-port") or API_PORT
 
 
+def node_supervisor_port(node: Mapping[str, Any]) -> int:
+    """Return the port on which other nodes join a server, according to its Node object."""
+    return _node_port(node, "supervisor-port") or node_api_port(node)
+
+
 def node_client_port(node: Mapping[str, Any]) -> int:
     """Return the loopback port of an agent's proxy to the API, according to its Node object."""
     return _node_port(node, "lb-server-port") or CLIENT_PORT

@@ -121,12 +121,15 @@ class HeldLease:
 
     def _update(self, spec: dict[str, Any]) -> None:
         while not self.lost:
+            version = self._version
             try:
-                self._version = _version(_patch(self._api, self._version, spec))
+                self._version = _version(_patch(self._api, version, spec))
             except KubeRefused as error:
                 if error.status not in _CONCURRENT_CHANGE:
                     raise
                 self._refresh()
+                if not self.lost and self._version == version:
+                    raise
             else:
                 return
 
@@ -191,7 +194,6 @@ class _Acquisition:
             lease = get_if_exists(self.api, _PATH)
             current = None if lease is None else _parse_holder(lease)
             if current is not None and current.holder == self.identity:
-                assert lease is not None  # noqa: S101 - a holder implies a lease
                 return _version(lease)  # an earlier attempt succeeded, but its response was lost
             if current is not None and first_seen is None:
                 first_seen, since = current, self.clock.monotonic()
@@ -228,8 +230,8 @@ class _Acquisition:
             spec["leaseTransitions"] = fields.integer(lease, "spec", "leaseTransitions") + 1
             return _version(_patch(self.api, _version(lease), spec, metadata))
         except KubeRefused as error:
-            if error.status not in _CONCURRENT_CHANGE:
-                raise
+            if error.status not in _CONCURRENT_CHANGE or _version(get_if_exists(self.api, _PATH)) == _version(lease):
+                raise  # the lease is unchanged, so a retry would fail in the same way
             return ""
 
 
@@ -265,8 +267,8 @@ def _parse_holder(lease: Object) -> LeaseHolder | None:
     )
 
 
-def _version(lease: Object) -> str:
-    return str(lease["metadata"].get("resourceVersion", ""))
+def _version(lease: Object | None) -> str:
+    return fields.text(lease, "metadata", "resourceVersion")
 
 
 def _micro_time(clock: Clock) -> str:

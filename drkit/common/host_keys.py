@@ -77,12 +77,22 @@ def known_host_keys(url: str, ssh: VaultSsh) -> tuple[HostKey, ...]:
 
 def trusted_host_keys(host: str, port: int, file: Path | None) -> tuple[HostKey, ...]:
     """Return the keys that OpenSSH would accept for a host, by default from the user's and the system's known_hosts."""
+    text = _known_lines(host, port, file)
+    revoked = {word for line in text.splitlines() if line.lstrip().startswith("@revoked") for word in line.split()}
+    return tuple(key for key in parse_host_keys(text) if key.key not in revoked)
+
+
+def has_host_authority(host: str, port: int, file: Path | None) -> bool:
+    """Return whether known_hosts has a ``@cert-authority`` line for the host."""
+    return any(line.lstrip().startswith("@cert-authority") for line in _known_lines(host, port, file).splitlines())
+
+
+def _known_lines(host: str, port: int, file: Path | None) -> str:
     files = [file.expanduser()] if file else [Path.home() / ".ssh/known_hosts", Path("/etc/ssh/ssh_known_hosts")]
     text = "".join(_find_host(host, port, path) for path in files)
     if not parse_host_keys(text) and port != SSH_PORT:
         text += "".join(_find_host(host, SSH_PORT, path) for path in files)
-    revoked = {word for line in text.splitlines() if line.lstrip().startswith("@revoked") for word in line.split()}
-    return tuple(key for key in parse_host_keys(text) if key.key not in revoked)
+    return text
 
 
 def _find_host(host: str, port: int, file: Path) -> str:

@@ -83,7 +83,7 @@ class AxisSegment(Protocol):
     """A period that is drawn to scale, in seconds on the chart's own clock."""
 
     @property
-    def began(self) -> float:
+    def start(self) -> float:
         """The start of the period."""
         ...
 
@@ -116,7 +116,7 @@ class TimeAxis:
         self._right = right
         offset = left
         for segment in segments:
-            self._segments.append((segment.began, segment.seconds, offset))
+            self._segments.append((segment.start, segment.seconds, offset))
             offset += segment.seconds * self._scale + GAP_WIDTH
 
     def x(self, seconds: float) -> float:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import urlsplit
 
 from drkit.common.errors import PreflightFailed
+from drkit.common.text_format import join_host_port
 from drkit.drill.probes.probe_database import DATABASE
 from drkit.drill.resolved_scenario import VIA_AFFECTED, Drill, Injection, Probe
 from drkit.drill.scenario_model import (
@@ -28,7 +29,7 @@ from drkit.drill.scenario_model import (
     TcpProbeSpec,
     validate_url,
 )
-from drkit.drill.snapshot import find_postgres, find_primary, join_host_port, primary_pods
+from drkit.drill.snapshot import find_postgres, find_primary, primary_pods
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -271,7 +272,7 @@ def resolve_probes(spec: ProbeSpec, snapshot: ClusterSnapshot, affected_nodes: C
     - ``http``: ``url``, and optionally ``address`` (host:port) to override name resolution.
     - ``tcp``: ``address``.
     - ``sql-read``, ``sql-write``: ``cluster`` and ``service`` (namespace/name), ``address`` (the Service's host:port),
-      ``database``, and ``via`` (``spared`` or ``hit``: the node to tunnel through).
+      ``database``, and ``via`` (``unaffected`` or ``affected``: the node to tunnel through).
     - ``kube-api``: ``server``, such as ``https://10.0.0.2:6443``, and optionally ``via`` to force a tunnel.
     - ``dns``: ``service``, ``address`` and ``host`` (the name to look up).
 
@@ -373,7 +374,7 @@ def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected
     if not servers:
         raise PreflightFailed(
             f"probe kube-api: there is no server to probe ({spec.at})",
-            "`at: spared` needs a server that no fault of the scenario hits" if spec.at == "spared" else "",
+            "`at: unaffected` needs a server that no fault of the scenario hits" if spec.at == "unaffected" else "",
         )
     return [
         _build_probe(spec, urlsplit(server).netloc, f"{server}/readyz", {"server": server}, several=len(servers) > 1)

@@ -23,7 +23,7 @@ from drkit.common.text_format import printable
 from drkit.drill import record
 from drkit.drill.report import verdict_page, verdict_text
 from drkit.drill.report.trend import render_trend_page
-from drkit.drill.verdict import EXIT_CODES, INVALID, KEPT, Verdict
+from drkit.drill.verdict import EXIT_CODES, INVALID, PASSED, Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -264,7 +264,7 @@ def _junit_suite(verdict: Verdict) -> ET.Element:
     for name in ("run", "cluster", "outcome", "title"):
         ET.SubElement(properties, "property", name=name, value=printable(getattr(verdict, name)))
     overall = _add_case(suite, verdict.scenario, OVERALL_CASE, verdict.ended)
-    if verdict.outcome != KEPT:
+    if verdict.outcome != PASSED:
         kind = _ERROR if verdict.outcome == INVALID else _FAILURE
         _add_result(overall, kind, verdict.outcome, verdict_text.verdict_headline(verdict), verdict.reasons)
     for requirement in verdict_text.list_requirements(verdict):

@@ -234,7 +234,7 @@ def unreachable_services(
 
     Args:
         unaffected_nodes: the nodes to tunnel through, preferred ones first.
-        affected_nodes: used instead by probes with ``via: hit``.
+        affected_nodes: used instead by probes with ``via: affected``.
 
     Raises:
         NodeUnreachable: a tunnel could not be opened.

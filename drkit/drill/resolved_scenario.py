@@ -16,7 +16,7 @@ from drkit.cluster.kube import fields
 HTTP, TCP, DNS = "http", "tcp", "dns"
 SQL_READ, SQL_WRITE = "sql-read", "sql-write"
 KUBE_API, CONTROL = "kube-api", "control"
-VIA_AFFECTED = "hit"
+VIA_AFFECTED = "affected"
 """The ``via`` option of probes that tunnel through an affected node."""
 PROBE_KINDS = (HTTP, TCP, SQL_READ, SQL_WRITE, KUBE_API, DNS)
 """The kinds available to scenarios. drkit adds a ``control`` probe to every drill."""

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from pydantic import (
     AfterValidator,
+    AliasChoices,
     BeforeValidator,
     ConfigDict,
     Field,
@@ -62,6 +63,7 @@ MAX_FAULTS = 10
 _HOST = r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
 _ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):([0-9]{{1,5}})")
 _MAX_PORT = 65535
+_OLD_SPELLINGS = BeforeValidator(lambda value: {"spared": "unaffected", "hit": "affected"}.get(str(value), value))
 Host = Annotated[str, Field(pattern=rf"^{_HOST}\.?$", max_length=253)]
 ClusterName = Annotated[str, Field(pattern=r"^[a-z0-9.-]+/[a-z0-9.-]+$", max_length=320)]
 SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)]
@@ -285,8 +287,8 @@ class SqlProbeSpec(ProbeSpec):
 
     cluster: ClusterName | None = None
     session: bool = True
-    via: Literal["spared", "hit"] = "spared"
-    """Tunnel through an unaffected node (``spared``), or the affected one (``hit``) to share its partition."""
+    via: Annotated[Literal["unaffected", "affected"], _OLD_SPELLINGS] = "unaffected"
+    """Tunnel through an ``unaffected`` node, or the ``affected`` one to share its partition."""
 
 
 class SqlReadProbeSpec(SqlProbeSpec):
@@ -307,12 +309,12 @@ class SqlWriteProbeSpec(SqlProbeSpec):
 class KubeApiProbeSpec(ProbeSpec):
     """The ``/readyz`` endpoint of the API.
 
-    ``at`` selects the ``kubeconfig`` server, ``each`` server, the unaffected servers (``spared``), or the affected
+    ``at`` selects the ``kubeconfig`` server, ``each`` server, the ``unaffected`` servers, or the affected
     worker's local proxy (``client``).
     """
 
     kind: Literal["kube-api"]
-    at: Literal["kubeconfig", "each", "spared", "client"] = "kubeconfig"
+    at: Annotated[Literal["kubeconfig", "each", "unaffected", "client"], _OLD_SPELLINGS] = "kubeconfig"
     session: bool = True
 
 
@@ -422,7 +424,7 @@ class Scenario(ScenarioModel):
     """A scenario file. The scenario is named after the file, without ``.yaml``."""
 
     title: str = Field(min_length=1, max_length=100)
-    why: str = Field(default="", max_length=2000)
+    description: str = Field(default="", validation_alias=AliasChoices("description", "why"), max_length=2000)
     """The claim that the scenario tests."""
     suite: tuple[SuiteName, ...] = ()
     """The suites that include the scenario, as in `drkit drill run --suite nightly`."""

@@ -12,6 +12,7 @@ from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
 from drkit.cluster.k3s import API_PORT, CLIENT_PORT, node_api_port, node_client_port
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
+from drkit.common.text_format import join_host_port
 from drkit.drill import cluster_health
 from drkit.drill.cluster_health import POOLER, SERVICE, SLICE
 
@@ -264,11 +265,6 @@ def _api_endpoints(slices: Iterable[Object]) -> tuple[str, ...]:
             ]
             endpoints |= {join_host_port(address, port) for address in addresses for port in ports}
     return tuple(sorted(endpoints))
-
-
-def join_host_port(address: str, port: int) -> str:
-    """Return ``address:port``, with brackets around an IPv6 address."""
-    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def find_postgres(label: str, name: str | None, snapshot: ClusterSnapshot) -> PostgresInfo:

@@ -15,9 +15,9 @@ from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_por
 from drkit.common.config import secrets
 from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, KubeUnreachable
+from drkit.common.text_format import join_host_port
 from drkit.drill import cluster_health
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
-from drkit.drill.snapshot import join_host_port
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.providers.power_control import PowerControlSpec

@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 
-KEPT, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
-OUTCOMES = (KEPT, EXCEEDED, INVALID, LOST)
+PASSED, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
+OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)
 """From best to worst. Lost writes rank last, because the loss is real even in an invalid run."""
-EXIT_CODES = {KEPT: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
+EXIT_CODES = {PASSED: 0, EXCEEDED: 20, LOST: 21, INVALID: 22}
 
 DETECTION = "detection"
 ENDPOINTS = "endpoint removal"
@@ -146,7 +146,8 @@ class WriteSummary:
         duplicated: rows that exist more than once.
         unexpected: the number of rows that the probe never tried to write.
         unknown_committed: how many writes with an unknown outcome were committed.
-        two_primaries: evidence that two servers acknowledged writes at the same time, if any.
+        two_primaries: evidence that two servers were primary at the same time, if any.
+        servers_known: whether any write names the server that acknowledged it.
         unchecked: instances that could not be queried, and ``primary`` if no queried instance has that role.
     """
 
@@ -161,6 +162,7 @@ class WriteSummary:
     unknown_committed: int = 0
     two_primaries: str = ""
     unchecked: tuple[str, ...] = ()
+    servers_known: bool = True
 
 
 @dataclass(frozen=True)
@@ -185,7 +187,7 @@ class Verdict:
 
     Attributes:
         outcome: the worst of ``OUTCOMES`` that applies.
-        reasons: why the outcome is worse than ``kept``.
+        reasons: why the outcome is not ``PASSED``.
         notes: remarks that do not affect the outcome.
         series: in the drill's order, new connections before the session, the control probe last.
         ended: when the record ends.
@@ -237,7 +239,7 @@ def stand_in_caveat(names: Iterable[str]) -> str:
 
 @dataclass(frozen=True)
 class VerdictFinding:
-    """One reason for a verdict's outcome. With the outcome ``kept`` it is only a note."""
+    """One reason for a verdict's outcome. With the outcome ``PASSED`` it is only a note."""
 
     outcome: str
     text: str
@@ -260,15 +262,15 @@ def lost(text: str) -> VerdictFinding:
 
 def note(text: str) -> VerdictFinding:
     """Return a finding that does not affect the outcome."""
-    return VerdictFinding(KEPT, text)
+    return VerdictFinding(PASSED, text)
 
 
 def combine_findings(findings: Iterable[VerdictFinding]) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
     """Return the worst outcome, all reasons (worst first) and the notes."""
     ordered = sorted(findings, key=lambda finding: -OUTCOMES.index(finding.outcome))
-    reasons = tuple(finding.text for finding in ordered if finding.outcome != KEPT)
-    notes = tuple(finding.text for finding in ordered if finding.outcome == KEPT)
-    return ordered[0].outcome if ordered else KEPT, reasons, notes
+    reasons = tuple(finding.text for finding in ordered if finding.outcome != PASSED)
+    notes = tuple(finding.text for finding in ordered if finding.outcome == PASSED)
+    return ordered[0].outcome if ordered else PASSED, reasons, notes
 
 
 def format_seconds(seconds: float) -> str:
@@ -279,3 +281,8 @@ def format_seconds(seconds: float) -> str:
 def format_count(number: int, noun: str) -> str:
     """Format a count with its noun: ``1 request``, ``3 requests``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def outcome_label(outcome: str) -> str:
+    """Return an outcome as reports and metrics show it. In JSON, a drill that passed has the outcome ``kept``."""
+    return "passed" if outcome == PASSED else outcome

@@ -60,8 +60,8 @@ def ensure_debian_files(name: str, packages: Sequence[str], suite: str) -> Path:
     return _install_once(name, partial(_unpack_debian, packages, suite))
 
 
-def _install_once(name: str, unpack: Callable[[Path, Path], object]) -> Path:
-    prefix = cache_dir() / "packages" / name / "prefix"
+def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:
+    prefix = (cache or cache_dir()) / "packages" / name / "prefix"
 
     def install(scratch: Path) -> Path:
         shutil.rmtree(prefix, ignore_errors=True)  # left over from an interrupted run
@@ -70,16 +70,13 @@ def _install_once(name: str, unpack: Callable[[Path, Path], object]) -> Path:
         (scratch / "complete").touch()
         return scratch
 
-    _download_once(name, ["complete"], install)
+    _download_once(name, ["complete"], install, cache)
     return prefix
 
 
-def install_postgresql(directory: Path) -> Path:
-    """Install the PostgreSQL version of the lab's images, which cannot be moved later, and return its ``bin``."""
-    if not (directory / "complete").exists():
-        _download_conda("PostgreSQL", ["postgresql 17.*"], directory, directory / "prefix")
-        (directory / "complete").touch()
-    return directory / "prefix/bin"
+def install_postgresql(cache: Path | None = None) -> Path:
+    """Return the ``bin`` directory of the PostgreSQL version that the lab's images have."""
+    return _install_once("postgresql-17", partial(_download_conda, "PostgreSQL", ["postgresql 17.*"]), cache) / "bin"
 
 
 def ensure_etcd() -> Path:
@@ -108,15 +105,18 @@ def debian_mirror() -> str | None:
     return next((line for line in result.stdout.decode().splitlines() if "security" not in line), None)
 
 
-def _download_once(name: str, programs: Sequence[str], download: Callable[[Path], Path]) -> dict[str, Path]:
+def _download_once(
+    name: str, programs: Sequence[str], download: Callable[[Path], Path], cache: Path | None = None
+) -> dict[str, Path]:
     """Download once. Only complete programs are moved into the cache, so an interrupted run leaves no broken one."""
-    directory = cache_dir() / "packages" / name
+    cache = cache or cache_dir()
+    directory = cache / "packages" / name
     paths = {program: directory / program for program in programs}
 
     def busy(holder: str) -> PreflightFailed:
         return PreflightFailed(f"{name} is still being downloaded by {holder}", "wait for that process, or stop it")
 
-    with exclusive_lock(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache_dir()):
+    with exclusive_lock(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache):
         if not all(path.exists() for path in paths.values()):
             with workspace(directory.parent) as scratch:
                 unpacked = download(scratch)

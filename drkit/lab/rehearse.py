@@ -222,7 +222,7 @@ class AttemptedWrite:
 
 def enable_archiving(config: Path) -> None:
     """Add ``continuous: true`` to a lab's configuration, and install the replication clients on this host."""
-    installed = packages.install_postgresql(state.cache_dir() / "packages" / "postgresql-17")
+    installed = packages.install_postgresql()
     clients = config.with_name("replication-clients")
     shutil.rmtree(clients, ignore_errors=True)
     clients.mkdir()

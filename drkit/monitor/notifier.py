@@ -199,7 +199,7 @@ class UndeliveredAlerts:
 @dataclass(frozen=True)
 class _QueueEntry:
     active: tuple[Alert, ...]
-    resolved: dict[str, SentAlert]
+    first_seen: dict[str, SentAlert]
     at: str
 
 
@@ -217,26 +217,27 @@ def read_undelivered(directory: Path) -> UndeliveredAlerts:
             entry = _QUEUE_ENTRY.validate_json(path.read_bytes())
         except (OSError, ValidationError):
             continue
+        for key, first in entry.first_seen.items():
+            queued.first_seen.setdefault(key, first)
         for alert in entry.active:
             queued.alerts[alert.key] = alert
             queued.first_seen.setdefault(alert.key, SentAlert(alert.text, entry.at, entry.at))
-        for key, resolved in entry.resolved.items():
-            queued.first_seen.setdefault(key, resolved)
     return queued
 
 
 def queue_undelivered(
-    directory: Path, alerts: Iterable[Alert], resolved: Mapping[str, SentAlert], timestamp: str
+    directory: Path, alerts: Iterable[Alert], first_seen: Mapping[str, SentAlert], timestamp: str
 ) -> None:
     """Add active and resolved alerts to the queue.
 
     Each call writes its own file, so it needs no lock while another process is sending.
 
     Args:
+        first_seen: the resolved alerts, and the first occurrence of active alerts that were queued before.
         timestamp: the current time (RFC 3339, UTC).
     """
-    entry = _QueueEntry(tuple(alerts), dict(resolved), timestamp)
-    if entry.active or entry.resolved:
+    entry = _QueueEntry(tuple(alerts), dict(first_seen), timestamp)
+    if entry.active or entry.first_seen:
         state.write_durably(directory / f"{timestamp.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(entry)))
 
 
@@ -313,7 +314,7 @@ class Notifier:
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
-            NotDelivered: no service accepted the notification; the next call retries.
+            DeliveryFailed: no service accepted the notification; the next call retries.
         """
         self._require_services()
         return self._send_changes(lambda sent: alerts.alerts_from_status(assessment, sent))
@@ -323,7 +324,7 @@ class Notifier:
 
         Raises:
             ConfigurationError: ``notify.urls`` is empty.
-            NotDelivered: a service did not accept the notification.
+            DeliveryFailed: a service did not accept the notification.
         """
         notification = Notification(
             "recovery",
@@ -359,9 +360,9 @@ class Notifier:
             return None
         now = self._clock.now()
 
-        def enqueue(active: Iterable[Alert], resolved: Mapping[str, SentAlert]) -> None:
+        def enqueue(active: Iterable[Alert], first_seen: Mapping[str, SentAlert]) -> None:
             if queue_on_failure:
-                queue_undelivered(self._queue_directory, active, resolved, format_timestamp(now))
+                queue_undelivered(self._queue_directory, active, first_seen, format_timestamp(now))
 
         def busy_error(_: str) -> DeliveryFailed:
             enqueue(find_alerts({})[0], {})
@@ -377,14 +378,15 @@ class Notifier:
             )
             changes = select_changes(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
             notification = compose_notification(self._cluster, changes, reported, now) if changes else None
+            earlier = {new.key: queued.first_seen[new.key] for new in changes.new if new.key in queued.first_seen}
             if notification is not None and not self._deliver(notification):
-                enqueue((*changes.new, *changes.reminders), changes.resolved)
+                enqueue((*changes.new, *changes.reminders), {**earlier, **changes.resolved})
                 delete_undelivered(queued)
                 raise DeliveryFailed(
                     "no service accepted the notification; the next run retries", "drkit notify --test"
                 )
             if changes or changes.resolved_silently:
-                updated = {key: asdict(alert) for key, alert in record_sent(sent, changes, now).items()}
+                updated = {key: asdict(alert) for key, alert in record_sent(earlier | sent, changes, now).items()}
                 state.write_durably(self._state_file, json.dumps(updated))
             delete_undelivered(queued)
         return notification

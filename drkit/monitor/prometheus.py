@@ -23,7 +23,7 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.config.job_sections import validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.common.text_format import printable
-from drkit.drill.verdict import EXIT_CODES
+from drkit.drill.verdict import EXIT_CODES, outcome_label
 from drkit.monitor.status_assessment import AT_RISK, VERDICTS, WOULD_BE_LOST, verification_age_limit
 from drkit.points import archive_names
 from drkit.points.descriptor import FAILED, OK, PARTIAL, RESTORED
@@ -63,7 +63,6 @@ _JOB_METRIC_PREFIXES = (
     "drkit_drill_",
     "drkit_job_",
     "drkit_point_verified_",
-    "drkit_proof_",
     "drkit_verification_",
 )
 _COLLECTED_METRIC = "drkit_collected_timestamp_seconds"
@@ -82,8 +81,8 @@ FAMILIES: dict[str, MetricFamily] = {
     for family in (
         MetricFamily("drkit_build_info", "Version of drkit; always 1.", ("version",)),
         MetricFamily("drkit_collected_timestamp_seconds", "Unix time at which these metrics were collected."),
-        MetricFamily("drkit_standing", "1 for the current status: safe, at risk, or would be lost.", ("verdict",)),
-        MetricFamily("drkit_findings", "Number of status findings by severity.", ("weight",)),
+        MetricFamily("drkit_status", "1 for the current status: safe, at risk, or would be lost.", ("verdict",)),
+        MetricFamily("drkit_findings", "Number of status findings by severity.", ("severity",)),
         MetricFamily("drkit_points", "Number of recovery points in all vaults."),
         MetricFamily("drkit_points_incomplete", "Number of recovery points with a missing source."),
         MetricFamily("drkit_point_newest_timestamp_seconds", "Unix start time of the newest recovery point."),
@@ -99,7 +98,7 @@ FAMILIES: dict[str, MetricFamily] = {
             ("level",),
         ),
         MetricFamily(
-            "drkit_proof_age_limit_seconds",
+            "drkit_verification_age_limit_seconds",
             "Maximum age of the last deep verification, based on its schedule.",
         ),
         MetricFamily("drkit_vault_up", "Whether the vault is reachable, even if locked (1 or 0).", ("vault",)),
@@ -130,7 +129,7 @@ FAMILIES: dict[str, MetricFamily] = {
             (*_SOURCE_LABELS, "result"),
         ),
         MetricFamily(
-            "drkit_source_proven_timestamp_seconds",
+            "drkit_source_verified_timestamp_seconds",
             "Unix time at which the source was last verified by a restore; 0 if never.",
             _SOURCE_LABELS,
         ),
@@ -156,7 +155,7 @@ FAMILIES: dict[str, MetricFamily] = {
         MetricFamily("drkit_drill_timestamp_seconds", "Unix start time of the scenario's last drill.", ("scenario",)),
         MetricFamily(
             "drkit_drill_outcome",
-            "1 for the verdict of the last drill: kept, exceeded, lost or invalid.",
+            "1 for the verdict of the last drill: passed, exceeded, lost or invalid.",
             ("scenario", "outcome"),
         ),
         MetricFamily("drkit_drill_window_seconds", "How long the probe was allowed to fail.", _PROBE_LABELS),
@@ -178,7 +177,7 @@ FAMILIES: dict[str, MetricFamily] = {
             "drkit_escrow_timestamp_seconds", "Unix time at which the escrow bundle was exported; 0 if never."
         ),
         MetricFamily("drkit_escrow_outdated", "Whether the escrow bundle is missing current keys (1 or 0)."),
-        MetricFamily("drkit_left_out", "Number of items omitted because of the cardinality limit.", ("what",)),
+        MetricFamily("drkit_omitted_items", "Number of items omitted because of the cardinality limit.", ("kind",)),
     )
 }
 
@@ -196,7 +195,7 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
     facts = assessment.facts
     yield MetricSample("drkit_build_info", 1, (__version__,))
     yield MetricSample("drkit_collected_timestamp_seconds", facts.now.timestamp())
-    yield from _enum_samples("drkit_standing", VERDICTS, assessment.verdict)
+    yield from _enum_samples("drkit_status", VERDICTS, assessment.verdict)
     for severity in (AT_RISK, WOULD_BE_LOST):
         yield MetricSample(
             "drkit_findings", sum(finding.severity == severity for finding in assessment.findings), (severity,)
@@ -231,7 +230,7 @@ def build_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
         "jobs": facts.jobs,
     }
     for kind, items in collections.items():
-        yield MetricSample("drkit_left_out", max(len(items) - CARDINALITY_LIMITS[kind], 0), (kind,))
+        yield MetricSample("drkit_omitted_items", max(len(items) - CARDINALITY_LIMITS[kind], 0), (kind,))
 
 
 def _wal_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
@@ -258,7 +257,7 @@ def _point_samples(assessment: StatusAssessment) -> Iterator[MetricSample]:
         yield MetricSample(
             "drkit_verification_timestamp_seconds", _parse_timestamp(verified.at if verified else None) or 0, (level,)
         )
-    yield MetricSample("drkit_proof_age_limit_seconds", verification_age_limit(facts))
+    yield MetricSample("drkit_verification_age_limit_seconds", verification_age_limit(facts))
 
 
 def _source_samples(source: SourceStatus, limit: float) -> Iterator[MetricSample]:
@@ -268,7 +267,7 @@ def _source_samples(source: SourceStatus, limit: float) -> Iterator[MetricSample
     # Use the time in the point's id. The age is rounded, so now minus age would differ between runs.
     created = archive_names.point_time(source.point or "")
     yield MetricSample("drkit_source_last_success_timestamp_seconds", created.timestamp() if created else 0, labels)
-    yield MetricSample("drkit_source_proven_timestamp_seconds", _parse_timestamp(source.verified_at) or 0, labels)
+    yield MetricSample("drkit_source_verified_timestamp_seconds", _parse_timestamp(source.verified_at) or 0, labels)
     if source.point is not None:
         yield MetricSample("drkit_source_size_bytes", source.size, labels)
         yield MetricSample("drkit_source_added_bytes", source.added, labels)
@@ -291,7 +290,9 @@ def _restore_samples(restore: RestoreFacts) -> Iterator[MetricSample]:
 def _drill_samples(drill: Verdict) -> Iterator[MetricSample]:
     scenario = _sanitize_label(drill.scenario)
     yield from _timestamp_sample("drkit_drill_timestamp_seconds", drill.started, (scenario,))
-    yield from _enum_samples("drkit_drill_outcome", tuple(EXIT_CODES), drill.outcome, (scenario,))
+    yield from _enum_samples(
+        "drkit_drill_outcome", map(outcome_label, EXIT_CODES), outcome_label(drill.outcome), (scenario,)
+    )
     lost = sum(len(ledger.lost) for ledger in drill.ledgers)
     yield MetricSample("drkit_drill_lost_writes", lost, (scenario,))
     longest: dict[str, float] = {}
@@ -396,7 +397,7 @@ def write_textfile(assessment: StatusAssessment, path: Path) -> None:
 
     Raises:
         UsageError: the path is unsuitable; see ``check_textfile_path``.
-        NotDelivered: the file cannot be written.
+        DeliveryFailed: the file cannot be written.
     """
     check_textfile_path(path)
     try:
@@ -429,7 +430,7 @@ def push_metrics(assessment: StatusAssessment, url: str, scope: MetricsScope | N
 
     Raises:
         UsageError: the URL is invalid.
-        NotDelivered: the gateway is unreachable or rejects the metrics.
+        DeliveryFailed: the gateway is unreachable or rejects the metrics.
     """
     try:
         validate_gateway_url(url)

@@ -17,6 +17,7 @@ from drkit.common.text_format import (
     format_table,
     printable,
 )
+from drkit.drill.verdict import outcome_label
 from drkit.monitor.status_assessment import AT_RISK, NOTE, SAFE, WOULD_BE_LOST
 
 if TYPE_CHECKING:
@@ -195,7 +196,7 @@ def _storage_boxes_table(assessment: StatusAssessment) -> StatusTable:
 def _drills_table(assessment: StatusAssessment) -> StatusTable:
     headings = (("drill", 0), ("last verdict", 0), ("when", 0), ("longest outage", 1), ("window", 1))
     rows = [
-        (drill.scenario, drill.outcome, format_ago(assessment, drill.started), *_longest_outage(drill))
+        (drill.scenario, outcome_label(drill.outcome), format_ago(assessment, drill.started), *_longest_outage(drill))
         for drill in assessment.facts.drills
     ]
     return StatusTable("Drills", headings, rows)

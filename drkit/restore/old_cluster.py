@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
+from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import resource_addresses
 from drkit.providers.provider import SSH_PORT
 
@@ -73,7 +74,7 @@ class OldEndpoint:
     addresses: frozenset[str]
 
     def __str__(self) -> str:
-        return f"{self.node or 'the API'} at {self.host}:{self.port}"
+        return f"{self.node or 'the API'} at {join_host_port(self.host, self.port)}"
 
 
 class HealthEndpoint(NamedTuple):

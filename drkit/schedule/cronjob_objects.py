@@ -43,7 +43,7 @@ INDEX: Final = "JOB_COMPLETION_INDEX"
 
 _RBAC_GROUP: Final = "rbac.authorization.k8s.io"
 _RBAC_API_VERSION: Final = f"{_RBAC_GROUP}/v1"
-_SSH_PORT, _API_PORTS, _HTTP_PORT, _HTTPS_PORT, _DNS_PORT = 22, (443, 6443), 80, 443, 53
+_SSH_PORT, _HTTP_PORT, _HTTPS_PORT, _DNS_PORT = 22, 80, 443, 53
 _EXEC_RULE: Final = {"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["create", "get"]}
 _MOUNT_RULE: Final = {"apiGroups": [""], "resources": ["pods"], "verbs": ["create", "delete"]}
 EXEC_RULES: Final = [
@@ -327,7 +327,7 @@ def egress_rules(config: Config, job: CronJobSpec, ports: Iterable[int]) -> list
     """
     rules = [_dns_rule(), _tcp_rule(sorted(set(ports)))]
     if job.uses_api or job.is_shared:
-        rules.append(_tcp_rule(_API_PORTS, *map(str, config.cronjobs.api)))
+        rules.append(_tcp_rule((_HTTPS_PORT, config.cronjobs.api_port), *map(str, config.cronjobs.api)))
     if job.component in (EVERYTHING, DRILLS):
         rules.append(_tcp_rule([_first_hop_port(config.cluster.ssh)]))
     if job.component == DRILLS:

@@ -22,6 +22,7 @@ from drkit.common import process, progress
 from drkit.common.errors import EXIT_CODES
 from drkit.common.progress import LogLevel
 from drkit.common.text_format import printable
+from drkit.drill.verdict import PASSED, outcome_label
 from drkit.monitor import job_events
 from drkit.monitor.job_events import JobOutcome
 from drkit.points.descriptor import OK
@@ -281,11 +282,11 @@ def _summarize_drills(document: Mapping[str, Any]) -> str:
     failures = [
         ": ".join((f"{drill['scenario']} {drill['outcome']}", *drill.get("reasons", ())[:1]))
         for drill in document["verdicts"]
-        if drill["outcome"] != "kept"
+        if drill["outcome"] != PASSED
     ]
     failures += [f"{drill['scenario']} not run: {drill['reason']}" for drill in document["not_run"]]
     drills = len(document["verdicts"]) + len(document["not_run"])
-    text = f"suite {document['suite']}: {document['outcome']}, {drills} drills"
+    text = f"suite {document['suite']}: {outcome_label(document['outcome'])}, {drills} drills"
     return f"{text}; {'; '.join(failures)}" if failures else text
 
 

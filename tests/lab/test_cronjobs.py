@@ -190,8 +190,8 @@ def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Pat
             assert condition == "Complete", logs
         condition, logs = run_job_manually(workload, "drkit-drills", NAMESPACE, 1800)
         # On an overloaded machine the verdict is "invalid".
-        assert f"suite {SUITE}: kept, 1 drills" in logs or "invalid: the prober was late" in logs, logs
-        assert (condition == "Complete") is ("kept, 1 drills" in logs)
+        assert f"suite {SUITE}: passed, 1 drills" in logs or "invalid: the prober was late" in logs, logs
+        assert (condition == "Complete") is ("passed, 1 drills" in logs)
     newest = list_points(workload)[0]
     assert newest["complete"]
     assert newest["verified"]
@@ -199,7 +199,7 @@ def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Pat
 
 _SCENARIO = f"""
 title: CoreDNS is gone, and a pod of the cluster has done it
-why: Pages need no name meanwhile.
+description: Pages need no name meanwhile.
 suite: [{SUITE}]
 probes: [{{kind: http, window: 60s}}]
 faults: [{{fault: delete-pod, on: {{pod: coredns, which: all}}, lasts: 30s, options: {{grace: 0}}}}]

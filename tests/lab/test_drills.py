@@ -137,7 +137,7 @@ def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(runner: DrillR
 title: The primary's node is cut off from its peers, with clients beside it
 steady: {for: 5s}
 probes:
-  - {kind: sql-write, name: beside, through: service, via: hit, window: 600s}
+  - {kind: sql-write, name: beside, through: service, via: affected, window: 600s}
 faults:
   - {fault: isolate, on: {node: worker-with-primary}, lasts: 75s}
 hold: [no acknowledged write lost]

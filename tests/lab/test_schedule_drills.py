@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from drkit.drill.verdict import INVALID, KEPT
+from drkit.drill.verdict import INVALID, PASSED
 from drkit.restore.nodes.stale_objects import NODES, PODS
 from tests.contract.api_server import NAMESPACES, memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig
@@ -71,7 +71,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
     drill, rehearsal = (job_status(site, job)["last"] for job in (DRILLS, REHEARSAL))
     [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
     verdict = json.loads(file.read_text())
-    assert verdict["outcome"] in {KEPT, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
+    assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
     assert drill["exit_code"] == verdict["exit_code"]
     assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3

@@ -96,13 +96,13 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     file = site.path / "drkit.prom"
     site.run("metrics", "--textfile", str(file))
     text = file.read_text()
-    assert _sample_value(text, "drkit_standing", verdict="safe") == 1
+    assert _sample_value(text, "drkit_status", verdict="safe") == 1
     assert _sample_value(text, "drkit_source_size_bytes", source="database/shop") > 1000
     assert _sample_value(text, "drkit_source_duration_seconds", source="database/shop") >= 0
     assert _sample_value(text, "drkit_verification_timestamp_seconds", level="restored") > 1e9
 
     site.vault.rename(site.path / "elsewhere")
-    assert _sample_value(site.run("metrics").out, "drkit_standing", verdict="would be lost") == 1
+    assert _sample_value(site.run("metrics").out, "drkit_status", verdict="would be lost") == 1
     site.run("notify")
     [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"

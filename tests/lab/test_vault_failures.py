@@ -188,7 +188,7 @@ def test_lock_of_a_running_process_exits_11_without_an_alert(site: Site, small_d
         assert "lock" in result.err
         metrics = site.run("metrics").out
         assert 'drkit_vault_up{cluster="shop",vault="databases"} 1.0' in metrics
-        assert 'drkit_standing{cluster="shop",verdict="would be lost"} 0.0' in metrics
+        assert 'drkit_status{cluster="shop",verdict="would be lost"} 0.0' in metrics
     finally:
         holder.terminate()
         holder.wait()

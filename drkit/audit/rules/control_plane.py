@@ -19,7 +19,9 @@ from drkit.audit.rules.rule import (
     shell_command,
 )
 from drkit.audit.settings.kubernetes_timing import read_k3s_args, read_server_version
+from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.common.text_format import join_host_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +34,6 @@ _MIN_HA_SERVERS: Final = 3
 _MAX_KUBELET_SKEW: Final = 3
 """How many minor versions a kubelet may be behind the API server (kubernetes.io/releases/version-skew-policy)."""
 _ZONE_LABEL: Final = "topology.kubernetes.io/zone"
-_TOKEN_PLACEHOLDER: Final = "<content of /var/lib/rancher/k3s/server/token>"  # noqa: S105 - not a secret
 
 
 _ETCD_RUNBOOK: Final = runbook_path("etcd")
@@ -42,11 +43,6 @@ _MIN_DEFRAGMENT_BYTES: Final = 100 * 1024 * 1024
 """Defragmentation blocks a member, which is not worth it for a smaller database."""
 _MIB: Final = 1024 * 1024
 _SUGGESTED_QUOTA_BYTES: Final = 4096 * _MIB
-_ETCD_TLS: Final = "/var/lib/rancher/k3s/server/tls/etcd"
-_DEFRAGMENT: Final = shell_command(
-    *("etcdctl", "--endpoints", "https://127.0.0.1:2379", "--cacert", f"{_ETCD_TLS}/server-ca.crt"),
-    *("--cert", f"{_ETCD_TLS}/client.crt", "--key", f"{_ETCD_TLS}/client.key", "defrag"),
-)
 _MULTICLOUD_OPTIONS: Final = ("vpn-auth", "vpn-auth-file", "flannel-external-ip")
 """k3s options for nodes that communicate over the internet (docs.k3s.io: distributed hybrid)."""
 
@@ -56,9 +52,23 @@ def _join_config(context: RuleInput) -> dict[str, str]:
     for node in context.snapshot.objects("nodes"):
         for address in fields.items(node, "status", "addresses"):
             if is_server(node) and _is_ready(node) and fields.text(address, "type") == "InternalIP":
-                host = fields.text(address, "address")
-                return {"server": f"https://{f'[{host}]' if ':' in host else host}:6443", "token": _TOKEN_PLACEHOLDER}
-    return {"server": "https://<a server>:6443", "token": _TOKEN_PLACEHOLDER}
+                endpoint = join_host_port(fields.text(address, "address"), k3s.node_supervisor_port(node))
+                token = f"<content of {_server_directory(context, fields.name(node))}/token>"
+                return {"server": f"https://{endpoint}", "token": token}
+    return {"server": "https://<a server>:<its API port>", "token": "<its server token>"}
+
+
+def _server_directory(context: RuleInput, node: str) -> str:
+    configured = list(fields.flag_values(read_k3s_args(context.snapshot).get(node, ()), "data-dir"))
+    return f"{configured[-1] if configured else k3s.DATA_DIRECTORY}/server"
+
+
+def _defragment_command(context: RuleInput, node: str) -> str:
+    tls = f"{_server_directory(context, node)}/tls/etcd"
+    return shell_command(
+        *("etcdctl", "--endpoints", "https://127.0.0.1:2379", "--cacert", f"{tls}/server-ca.crt"),
+        *("--cert", f"{tls}/client.crt", "--key", f"{tls}/client.key", "defrag"),
+    )
 
 
 def _is_ready(node: Object) -> bool:
@@ -275,7 +285,10 @@ def _check_fragmentation(context: RuleInput) -> Iterator[Finding]:
             yield Finding(
                 f"etcd of {member.node}",
                 f"only {member.in_use // _MIB} of {member.size // _MIB} MiB are in use: the rest inflates snapshots",
-                Fix(f"defragment on {member.node}; do one member at a time, the leader last", commands=(_DEFRAGMENT,)),
+                Fix(
+                    f"defragment on {member.node}; do one member at a time, the leader last",
+                    commands=(_defragment_command(context, member.node),),
+                ),
             )
 
 

@@ -20,6 +20,7 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
+from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.providers.hetzner.project import resource_addresses
 
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 _RUNBOOK: Final = runbook_path("load-balancer")
 _MAX_DETECTION_SECONDS: Final = 15.0
 _MAX_TTL: Final = 300.0
-_API_PORT: Final = 6443
 
 
 def _checks_by_balancer(context: RuleInput) -> dict[str, list[HealthCheckTiming]]:
@@ -44,8 +44,9 @@ def _checks_by_balancer(context: RuleInput) -> dict[str, list[HealthCheckTiming]
 
 def _ingress_checks(context: RuleInput) -> dict[str, list[HealthCheckTiming]]:
     """Leave out Kubernetes API services, which have other targets and no PROXY protocol."""
+    api_ports = {API_PORT, *context.api_ports.values()} - {80, 443}
     by_name = {
-        name: [check for check in checks if check.destination != _API_PORT]
+        name: [check for check in checks if check.destination not in api_ports]
         for name, checks in _checks_by_balancer(context).items()
     }
     return {name: checks for name, checks in by_name.items() if checks}

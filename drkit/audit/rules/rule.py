@@ -10,6 +10,7 @@ from drkit.audit import outage_model
 from drkit.audit.audit_snapshot import is_server, pod_nodes
 from drkit.audit.settings.kubernetes_timing import DEFAULT_EVICTION, WORKLOAD_KINDS, desired_replicas, is_ingress
 from drkit.cluster.cnpg import POOLER_LABEL
+from drkit.cluster.k3s import node_api_port
 from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
@@ -80,6 +81,11 @@ class RuleInput:
 
     snapshot: AuditSnapshot
     settings: TimingSettings
+
+    @property
+    def api_ports(self) -> dict[str, int]:
+        """The port of the Kubernetes API, by server."""
+        return {fields.name(node): node_api_port(node) for node in self.snapshot.objects("nodes") if is_server(node)}
 
 
 @dataclass(frozen=True)

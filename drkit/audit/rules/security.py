@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 _NETWORK_RUNBOOK: Final = runbook_path("network")
 _ANY_SOURCE: Final = frozenset({"0.0.0.0/0", "::/0"})
-_API_PORT: Final = 6443
 _SSH_PORT: Final = 22
 _VXLAN_PORT: Final = 8472
 _INTERNAL_PORTS: Final = {
@@ -98,6 +97,10 @@ def _public_servers(context: RuleInput) -> Iterator[tuple[str, dict[str, Any]]]:
             yield fields.text(server, "name"), server
 
 
+def _admin_ports(context: RuleInput) -> list[int]:
+    return sorted({_SSH_PORT, *context.api_ports.values()})
+
+
 def _protocol(port: int) -> str:
     return "udp" if port == _VXLAN_PORT else "tcp"
 
@@ -124,7 +127,7 @@ def _close_port_commands(context: RuleInput, server: dict[str, Any], port: int) 
     for firewall in _server_firewalls(context, server):
         rules = fields.items(firewall, "rules")
         if any(_open_range(rule, port) for rule in rules):
-            for sensitive in (_SSH_PORT, _API_PORT, *_INTERNAL_PORTS):
+            for sensitive in (*_admin_ports(context), *_INTERNAL_PORTS):
                 if any(_open_range(rule, sensitive) for rule in rules):
                     rules = [remainder for rule in rules for remainder in _exclude_port(rule, sensitive)]
                     rules += _restricted_rules(context, sensitive)
@@ -135,7 +138,7 @@ def _close_port_commands(context: RuleInput, server: dict[str, Any], port: int) 
 
 def _restricted_rules(context: RuleInput, port: int) -> list[dict[str, Any]]:
     sources = set() if port == _SSH_PORT else _node_cidrs(context)
-    if port in {_SSH_PORT, _API_PORT}:
+    if port in _admin_ports(context):
         sources.add(_USER_ADDRESS)
     return [_inbound_rule(port, _protocol(port), sorted(sources))] if sources else []
 
@@ -179,10 +182,10 @@ def _apply_firewall_commands(context: RuleInput, name: str) -> tuple[str, ...]:
     # A load balancer without a private network connects to the nodes' public addresses.
     web_ports = {80, 443, *(check.destination for check in context.settings.checks)}
     rules = [
-        *(_inbound_rule(port, "tcp", [_USER_ADDRESS]) for port in (_SSH_PORT, _API_PORT)),
+        *(_inbound_rule(port, "tcp", [_USER_ADDRESS]) for port in _admin_ports(context)),
         *(
             _inbound_rule(port, "tcp", sorted(_ANY_SOURCE))
-            for port in sorted(web_ports - {_API_PORT, *_INTERNAL_PORTS})
+            for port in sorted(web_ports - {*context.api_ports.values(), *_INTERNAL_PORTS})
         ),
         *(_inbound_rule("any", protocol, nodes) for protocol in ("tcp", "udp") if nodes),
     ]
@@ -214,19 +217,28 @@ def _check_no_firewall(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _make_open_port_check(port: int, service: str, advice: str) -> Callable[[RuleInput], Iterator[Finding]]:
-    def check(context: RuleInput) -> Iterator[Finding]:
-        for name, server in _public_servers(context):
-            relevant = port != _API_PORT or name in context.settings.servers
-            if relevant and _is_open(context, server, port):
-                yield Finding(
-                    f"server {name}",
-                    f"{service} (port {port}) is open to the internet",
-                    Fix(advice, commands=_close_port_commands(context, server, port)),
-                    data="everything, given a stolen key or an unpatched vulnerability",
-                )
+def _check_open_api(context: RuleInput) -> Iterator[Finding]:
+    ports = context.api_ports
+    for name, server in _public_servers(context):
+        if name in ports and _is_open(context, server, ports[name]):
+            advice = "your address and the cluster, or use an SSH tunnel"
+            yield _open_port_finding(context, server, "the API", ports[name], advice)
 
-    return check
+
+def _check_open_ssh(context: RuleInput) -> Iterator[Finding]:
+    for _, server in _public_servers(context):
+        if _is_open(context, server, _SSH_PORT):
+            advice = "your addresses, and keep console access in case they change"
+            yield _open_port_finding(context, server, "SSH", _SSH_PORT, advice)
+
+
+def _open_port_finding(context: RuleInput, server: dict[str, Any], service: str, port: int, advice: str) -> Finding:
+    return Finding(
+        f"server {fields.text(server, 'name')}",
+        f"{service} (port {port}) is open to the internet",
+        Fix(f"allow port {port} only from {advice}", commands=_close_port_commands(context, server, port)),
+        data="everything, given a stolen key or an unpatched vulnerability",
+    )
 
 
 def _check_internal_ports(context: RuleInput) -> Iterator[Finding]:
@@ -262,9 +274,7 @@ NETWORK_RULES: Final = (
         HIGH,
         "The API is open to the internet",
         _NETWORK_RUNBOOK,
-        _make_open_port_check(
-            _API_PORT, "the API", "allow port 6443 only from your address and the cluster, or use an SSH tunnel"
-        ),
+        _check_open_api,
         (PROVIDER,),
     ),
     AuditRule(
@@ -272,9 +282,7 @@ NETWORK_RULES: Final = (
         LOW,
         "SSH is open to the internet",
         _NETWORK_RUNBOOK,
-        _make_open_port_check(
-            _SSH_PORT, "SSH", "allow port 22 only from your addresses, and keep console access in case they change"
-        ),
+        _check_open_ssh,
         (PROVIDER,),
     ),
     AuditRule(

@@ -34,8 +34,8 @@ OVERRIDE_KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "dns.ttl": ("TimingSettings", "dns_ttl"),
 }
 """The class name and field that each key overrides, in all instances of the class."""
-_MIN_INTERVAL: Final = 3.0
-_MIN_TIMEOUT: Final = 1.0
+_MINIMUMS: Final = {"lb.interval": 3, "lb.timeout": 1, "lb.retries": 1}
+"""Hetzner's limits for a health check."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +81,11 @@ class HealthCheckTiming:
     timeout: TimingValue
     retries: TimingValue
     proxy: bool = False
+
+    @property
+    def threshold(self) -> float:
+        """The number of checks that change a target's state. It takes one even with ``retries: 0``."""
+        return max(1.0, self.retries.value)
 
 
 @dataclass(frozen=True)
@@ -269,7 +274,7 @@ def parse_overrides(overrides: str) -> dict[str, TimingValue]:
     """Parse comma-separated ``key=value`` pairs whose values are durations or counts.
 
     Raises:
-        UsageError: the syntax is invalid or a key is unknown.
+        UsageError: the syntax is invalid, a key is unknown or a value is out of range.
     """
     parsed = {}
     for pair in filter(None, (item.strip() for item in overrides.split(","))):
@@ -281,6 +286,13 @@ def parse_overrides(overrides: str) -> dict[str, TimingValue]:
             raise UsageError(
                 f"--what-if: unknown setting {key!r}", f"valid settings: {', '.join(sorted(OVERRIDE_KEYS))}"
             )
+        if value < _MINIMUMS.get(key, 0):
+            raise UsageError(
+                f"--what-if: invalid health check: {pair}",
+                "Hetzner requires at least an interval of 3 s, a timeout of 1 s and one retry",
+            )
+        if key.startswith("node.") and value <= 0:
+            raise UsageError(f"--what-if: {key} must be greater than zero")
         parsed[key] = TimingValue(value, f"--what-if {key}={text}")
     return parsed
 
@@ -296,7 +308,7 @@ def apply_overrides(settings: TimingSettings, overrides: str) -> TimingSettings:
         before, changed = changed, _override(changed, *OVERRIDE_KEYS[key], setting)
         if before == changed:
             raise UsageError(f"--what-if: this cluster has no {key}", "remove this override")
-    return replace(_validate_node_loss(changed), checks=tuple(map(_validate_health_check, changed.checks)))
+    return replace(changed, checks=tuple(map(_cap_timeout, changed.checks)))
 
 
 def _override(value: T, owner: str, field: str, setting: TimingValue) -> T:
@@ -313,22 +325,9 @@ def _override(value: T, owner: str, field: str, setting: TimingValue) -> T:
     return replace(value, **changes)
 
 
-def _validate_health_check(check: HealthCheckTiming) -> HealthCheckTiming:
-    """Enforce Hetzner's limits and cap the timeout at the interval (Hetzner Cloud API: health check)."""
-    interval, timeout = check.interval, check.timeout
-    if interval.value < _MIN_INTERVAL or timeout.value < _MIN_TIMEOUT or check.retries.value < 1:
-        raise UsageError(
-            f"--what-if: invalid health check: interval {interval.value:g} s, timeout {timeout.value:g} s,"
-            f" {check.retries.value:g} retries",
-            "Hetzner requires at least an interval of 3 s, a timeout of 1 s and one retry",
-        )
-    if timeout.value > interval.value:
+def _cap_timeout(check: HealthCheckTiming) -> HealthCheckTiming:
+    """Cap the timeout at the interval (Hetzner Cloud API: health check)."""
+    interval = check.interval
+    if check.timeout.value > interval.value:
         return replace(check, timeout=TimingValue(interval.value, f"capped at the interval: {interval.origin}"))
     return check
-
-
-def _validate_node_loss(settings: TimingSettings) -> TimingSettings:
-    loss: NodeLoss = settings.loss
-    if min(loss.grace.value, loss.heartbeat.value, loss.period.value) <= 0:
-        raise UsageError("--what-if: node.grace, node.heartbeat and node.period must be greater than zero")
-    return settings

@@ -20,6 +20,7 @@ from drkit.cluster.k3s import API_PORT
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import workspace
 from drkit.common.streams import PipeReader, TeeReader, filter_output
+from drkit.common.text_format import join_host_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -191,8 +192,7 @@ def _server_option(settings: K3sSettings) -> list[str]:
         host = "127.0.0.1"
     if (host, settings.supervisor_port) == ("127.0.0.1", API_PORT):
         return []
-    host = f"[{host}]" if ":" in host else host
-    return [f"--etcd-server=https://{host}:{settings.supervisor_port}"]
+    return [f"--etcd-server=https://{join_host_port(host, settings.supervisor_port)}"]
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import time
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from drkit.cli.common import print_debug_traceback, unexpected_error
 from drkit.common import process
 from drkit.common.errors import DrkitError
 
@@ -130,13 +131,16 @@ class CheckRunner:
 
 
 def run_check(check: CheckSpec) -> CheckResult:
-    """Run a check in the current thread and convert expected errors to a result."""
+    """Run a check in the current thread and convert any error to a result."""
     try:
         note = check.action()
     except DrkitError as error:
         return _failure_result(check, error)
     except (process.DeadlineExceeded, OSError) as error:
         return _failure_result(check, DrkitError(str(error)))
+    except Exception as error:  # noqa: BLE001 - the thread would end without a result
+        print_debug_traceback()
+        return _failure_result(check, unexpected_error(error))
     if isinstance(note, str):
         note = CheckNote(note)
     return CheckResult(

@@ -224,6 +224,8 @@ def _check_host_key(hop: _Hop, key: paramiko.PKey, trusted: Sequence[host_keys.H
         f"  offered now: {key.fingerprint} ({key.get_name()})",
         *(f"  known_hosts: {known.fingerprint} ({known.kind})" for known in trusted),
     ]
+    if host_keys.has_host_authority(hop.host, hop.port, file):
+        lines.append("  known_hosts: @cert-authority is ignored; drkit does not support host certificates for nodes")
     hint = "compare the fingerprint with the one on the node's console; if they match, add the key to"
     attack = "; a changed key can be an attack" if trusted else ""
     raise NodeUnreachable("\n".join(lines), f"{hint} {file or '~/.ssh/known_hosts'}{attack}")

@@ -96,7 +96,9 @@ class CronJobsConfig(Model):
     namespace: str = Field(default="drkit", pattern=NAMESPACE_PATTERN)
     """The namespace of the CronJobs and their Secrets. It must not contain a database that is backed up."""
     api: list[IPv4Network | IPv6Network] = []
-    """Addresses of the API's Service and the servers. If empty, pods may reach any address on 443 and 6443."""
+    """Addresses of the API's Service and the servers. If empty, pods may reach any address on the API's ports."""
+    api_port: Port = 6443
+    """The servers' ``https-listen-port``. Pods may reach the API on this port and on 443."""
     storage: str = Field(default="2Gi", pattern=r"^[1-9]\d{0,5}[MGT]i$")
     """Size of the volume for Borg's cache and drkit's state."""
     roam: bool = False

@@ -15,6 +15,7 @@ import time
 from typing import TYPE_CHECKING, ClassVar
 
 from drkit.cluster.kube import fields
+from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.drill.faults.fault import NodeFault
@@ -69,14 +70,13 @@ find_pids() {
 }
 # Embedded etcd runs inside the k3s process.
 find_or_embedded() {
-    etcd=/var/lib/rancher/k3s/server/db/etcd
     found=$(find_pids "$1" | sort -un)
-    if [ -z "$found" ] && [ "$1" = etcd ] && [ -d "$etcd/member" ]; then found=$(main k3s); fi
+    if [ -z "$found" ] && [ "$1" = etcd ] && [ -d "$2/etcd/member" ]; then found=$(main k3s); fi
     if [ -z "$found" ] && [ "$1" = containerd ]; then found=$(main containerd); fi
     for pid in $found; do [ "$pid" = 0 ] || echo "$pid $(start_time "$pid")"; done
 }
 """
-_FIND_SCRIPT = 'find_or_embedded "$1"'
+_FIND_SCRIPT = 'find_or_embedded "$@"'
 _SIGNAL_SCRIPT = """
 [ "$(start_time "$2")" = "$3" ] || { echo "process $2 has already exited" >&2; exit 1; }
 echo "$2 $3 $1" >process
@@ -192,7 +192,8 @@ class KillProcess(NodeFault):
 
     def _find_processes(self) -> list[tuple[str, str]]:
         """Return the PID and start time of every matching process."""
-        lines = self.query(_SHELL_FUNCTIONS + _FIND_SCRIPT, self._process).splitlines()
+        directory = read_k3s_settings(self.node).database_directory if self._process == "etcd" else ""
+        lines = self.query(_SHELL_FUNCTIONS + _FIND_SCRIPT, self._process, directory).splitlines()
         return [(pid, start_time) for pid, start_time in (line.split() for line in lines)]
 
 

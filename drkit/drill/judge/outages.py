@@ -298,5 +298,5 @@ def check_window(name: str, series: ProbeSeries) -> Iterator[VerdictFinding]:
     total = sum(outage.seconds for outage in series.outages)
     if not too_long and ongoing is None and total > series.window:
         yield note(
-            f"{name} kept its window each time, but was down {len(series.outages)} times for {format_seconds(total)}"
+            f"{name} met its window each time, but was down {len(series.outages)} times for {format_seconds(total)}"
         )

@@ -96,13 +96,14 @@ def _check_ledger(
         duplicated=_duplicated_rows(rows),
         unexpected=len(anywhere) - sum(row in anywhere for row in attempted),
         unknown_committed=sum(row in anywhere for row in unknown),
-        two_primaries=split_brain,
+        two_primaries="; ".join(filter(None, (split_brain, _competing_primaries(rows)))),
+        servers_known=any(write.server for write in writes if write.outcome == OK),
         unchecked=_unchecked_instances(rows),
     )
     findings = (
         *(_report_lost_rows(ledger, missing, rows, anywhere) if ledger.lost else ()),
         *_check_verifiable(drill, ledger, rows),
-        *_check_single_primary(drill, ledger, writes, rows),
+        *_check_single_primary(drill, ledger),
         *_note_anomalies(ledger, sum(row in anywhere for row in failed)),
     )
     return LedgerCheck(ledger, findings)
@@ -110,6 +111,11 @@ def _check_ledger(
 
 def _primary_names(rows: Sequence[InstanceRows]) -> list[str]:
     return [entry.instance for entry in rows if entry.role == PRIMARY and not entry.message]
+
+
+def _competing_primaries(rows: Sequence[InstanceRows]) -> str:
+    names = _primary_names(rows)
+    return f"at the end {' and '.join(names)} both claimed to be primary" if len(names) > 1 else ""
 
 
 def _unchecked_instances(rows: Sequence[InstanceRows]) -> tuple[str, ...]:
@@ -156,18 +162,12 @@ def _check_verifiable(drill: Drill, ledger: WriteSummary, rows: Sequence[Instanc
     yield from (finding(f"cannot determine whether writes of {ledger.probe} are lost: {reason}") for reason in reasons)
 
 
-def _check_single_primary(
-    drill: Drill, ledger: WriteSummary, writes: Sequence[WriteAttempt], rows: Sequence[InstanceRows]
-) -> Iterator[VerdictFinding]:
+def _check_single_primary(drill: Drill, ledger: WriteSummary) -> Iterator[VerdictFinding]:
     required = ONE_PRIMARY in drill.hold
     finding = exceeded if required else note
     if ledger.two_primaries:
         yield finding(f"two primaries: {ledger.two_primaries}")
-    primaries = _primary_names(rows)
-    if len(primaries) > 1:
-        yield finding(f"two primaries: at the end {' and '.join(primaries)} both claimed to be primary")
-    servers = {write.server for write in writes if write.outcome == OK and write.server}
-    if required and not servers:
+    if required and not ledger.servers_known:
         yield invalid(f"cannot rule out two primaries: no write of {ledger.probe} names the acknowledging server")
 
 

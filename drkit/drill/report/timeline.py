@@ -137,7 +137,7 @@ def place_markers(
 class ChartSpan:
     """The period that a chart's time axis covers, in seconds."""
 
-    began: float
+    start: float
     seconds: float
 
 

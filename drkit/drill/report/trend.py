@@ -11,7 +11,7 @@ from drkit.common.html import html_document, html_figures, html_list, html_table
 from drkit.common.text_format import escape_html, format_table, printable
 from drkit.drill.report import verdict_text
 from drkit.drill.report.timeline_rows import truncate_label
-from drkit.drill.verdict import OUTCOMES, stand_in_caveat
+from drkit.drill.verdict import OUTCOMES, outcome_label, stand_in_caveat
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -153,7 +153,7 @@ def render_trend(trend: Trend) -> list[str]:
     """Return the lines of ``drill report --trend``: a row per run, newest last, then the statistics."""
     headings = ["RUN", "VERDICT", *(printable(line.probe.upper()) for line in trend.lines)]
     rows = [
-        [printable(run.run), run.outcome, *(_text_cell(line, index) for line in trend.lines)]
+        [printable(run.run), outcome_label(run.outcome), *(_text_cell(line, index) for line in trend.lines)]
         for index, run in enumerate(trend.runs)
     ]
     rows += [
@@ -188,7 +188,7 @@ def format_point(point: TrendPoint) -> str:
 def trend_headline(trend: Trend) -> str:
     """Return a one-line summary of the runs and their outcomes."""
     counts = {outcome: sum(run.outcome == outcome for run in trend.runs) for outcome in OUTCOMES}
-    tallies = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
+    tallies = ", ".join(f"{count} {outcome_label(outcome)}" for outcome, count in counts.items() if count)
     runs = f"{len(trend.runs)} {'run' if len(trend.runs) == 1 else 'runs'}"
     return f"{runs}: {tallies}; median and worst cover the last {RECENT_RUNS} valid runs"
 
@@ -202,19 +202,22 @@ def render_trend_page(trend: Trend) -> str:
 def _page_body(trend: Trend) -> Iterator[str]:
     yield f'<p class="state">{escape_html(trend_headline(trend))}</p>'
     outcomes = [run.outcome for run in trend.runs]
-    tallies = [(outcome, str(outcomes.count(outcome)), "") for outcome in OUTCOMES if outcome in outcomes]
+    tallies = [
+        (outcome_label(outcome), str(outcomes.count(outcome)), "") for outcome in OUTCOMES if outcome in outcomes
+    ]
     yield html_figures(tallies)
     yield "<h2>Longest outage per probe</h2>\n<figure>"
     for number, line in enumerate(trend.lines):
         yield '<div class="scroll chart" tabindex="0">'
         yield "\n".join(_draw_chart(line, trend.runs, number))
         yield "</div>"
-    yield '<figcaption><ul class="legend"><li><i class="dot good"></i>kept</li><li><i class="dot bad"></i>exceeded</li>'
+    yield '<figcaption><ul class="legend"><li><i class="dot good"></i>passed</li>'
+    yield '<li><i class="dot bad"></i>exceeded</li>'
     yield '<li><i class="dot void"></i>invalid run</li><li><i class="limit"></i>the window</li></ul>'
     yield "</figcaption></figure>"
     headings = [("started", 0), ("verdict", 0), *((escape_html(line.probe), 1) for line in trend.lines)]
     rows = [
-        (_format_start(run), run.outcome, *(_html_cell(line, index) for line in trend.lines))
+        (_format_start(run), outcome_label(run.outcome), *(_html_cell(line, index) for line in trend.lines))
         for index, run in enumerate(trend.runs)
     ]
     yield from html_table("Runs", headings, list(reversed(rows)))
@@ -308,7 +311,7 @@ def _draw_window(points: Sequence[TrendPoint], positions: Sequence[float], step:
 def _draw_dot(point: TrendPoint, run: TrendRun, x: float, top: float) -> Iterator[str]:
     css_class = "void" if not point.is_valid else "good" if point.within_window else "bad"
     y = _y(point.seconds, top)
-    tooltip = f"{run.run}: {run.outcome}\n{format_point(point)}"
+    tooltip = f"{run.run}: {outcome_label(run.outcome)}\n{format_point(point)}"
     yield f'<g class="dot {css_class}">'
     if point.error:
         high, low = _y(point.seconds + point.error, top), _y(max(point.seconds - point.error, 0.0), top)

@@ -12,7 +12,7 @@ from drkit.drill.record import FAILED, NEW_PRIMARY, OK, SESSION_BUSY, SKIPPED, U
 from drkit.drill.report import timeline, verdict_text
 from drkit.drill.report.timeline import LEFT, RIGHT, WIDTH, ChartSpan
 from drkit.drill.report.timeline_rows import CHAR_WIDTH, truncate_label
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST, OTHER, PARTS
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, OTHER, PARTS, PASSED
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _STYLE = Path(__file__).with_name("page.css")
 _LEGEND = {SKIPPED: f"skipped: {SESSION_BUSY}"}
-OUTCOME_CLASSES = {KEPT: "good", EXCEEDED: "bad", LOST: "bad", INVALID: "warning"}
+OUTCOME_CLASSES = {PASSED: "good", EXCEEDED: "bad", LOST: "bad", INVALID: "warning"}
 
 _TOP = 34.0
 _BAR_HEIGHT, _THIN_BAR_HEIGHT, _ROW_HEIGHT, _PREDICTED_ROW_HEIGHT = 22.0, 12.0, 44.0, 66.0

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.text_format import first_lines, format_duration, format_table, printable
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, series_name
-from drkit.drill.verdict import EXCEEDED, EXIT_CODES, INVALID, KEPT, LOST, OUTCOMES
+from drkit.drill.verdict import EXCEEDED, EXIT_CODES, INVALID, LOST, OUTCOMES, PASSED, outcome_label
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -67,7 +67,7 @@ def render_suite(suite: SuiteResult) -> list[str]:
     rows = [
         [
             printable(verdict.scenario),
-            verdict.outcome,
+            outcome_label(verdict.outcome),
             format_duration(verdict.ended),
             verdict_headline(verdict).partition(": ")[2],
         ]
@@ -79,12 +79,15 @@ def render_suite(suite: SuiteResult) -> list[str]:
 
 def _suite_headline(suite: SuiteResult) -> str:
     counts = [
-        (outcome, sum(verdict.outcome == outcome for verdict in suite.verdicts)) for outcome in reversed(OUTCOMES)
+        (outcome_label(outcome), sum(verdict.outcome == outcome for verdict in suite.verdicts))
+        for outcome in reversed(OUTCOMES)
     ]
     tallies = [f"{count} {outcome}" for outcome, count in [*counts, ("not run", len(suite.not_run))] if count]
     drills = len(suite.verdicts) + len(suite.not_run)
     size = f"{drills} {'drill' if drills == 1 else 'drills'}"
-    return printable(f"{suite.outcome}: suite {suite.name}, {size}{': ' if tallies else ''}{', '.join(tallies)}")
+    return printable(
+        f"{outcome_label(suite.outcome)}: suite {suite.name}, {size}{': ' if tallies else ''}{', '.join(tallies)}"
+    )
 
 
 def render_verdict_summary(verdict: Verdict) -> list[str]:
@@ -184,7 +187,7 @@ def _breakdown_lines(verdict: Verdict) -> Iterator[str]:
                 rows.append([printable(cell) for cell in cells])
     if rows:
         yield "breakdown of the longest outages:"
-        yield from format_table(("PROBE", "PART", "BEGAN", "TOOK", "EVIDENCE"), rows)
+        yield from format_table(("PROBE", "PART", "START", "TOOK", "EVIDENCE"), rows)
 
 
 def _ledger_lines(ledgers: Sequence[WriteSummary]) -> Iterator[str]:
@@ -230,12 +233,12 @@ def format_window(seconds: float | None) -> str:
 
 
 def format_margin(series: ProbeSeries) -> str:
-    """Describe by how much a series kept or exceeded its window."""
+    """Describe by how much a series met or exceeded its window."""
     if series.beyond is None:
         return "not judged"
     if series.beyond > 0 and series.window is not None and series.longest <= series.window:
         return "ongoing at the end"
-    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"kept by {abs(series.beyond):.1f} s"
+    return f"exceeded by {series.beyond:.1f} s" if series.beyond > 0 else f"{abs(series.beyond):.1f} s to spare"
 
 
 def format_latency(series: ProbeSeries, seconds: float) -> str:
@@ -311,10 +314,10 @@ def describe_ledger(ledger: WriteSummary) -> list[str]:
 
 def verdict_headline(verdict: Verdict) -> str:
     """Summarize a verdict in one line. Text from the cluster is made safe to print."""
-    return printable(f"{verdict.outcome}: {_SUMMARIZERS[verdict.outcome](verdict)}")
+    return printable(f"{outcome_label(verdict.outcome)}: {_SUMMARIZERS[verdict.outcome](verdict)}")
 
 
-def _summarize_kept(verdict: Verdict) -> str:
+def _summarize_passed(verdict: Verdict) -> str:
     judged = [series for series in verdict.series if series.beyond is not None]
     if not judged:
         return "no probe has a window"
@@ -322,7 +325,7 @@ def _summarize_kept(verdict: Verdict) -> str:
     summary = "no outage"
     if outage := longest_outage(closest):
         summary = f"closest {series_label(closest)}, down for {format_outage_with_window(closest, outage)}"
-    return "; ".join((f"every window, {summary}", *_summarize_writes(verdict.ledgers)))
+    return "; ".join((f"every window met, {summary}", *_summarize_writes(verdict.ledgers)))
 
 
 def _summarize_writes(ledgers: Sequence[WriteSummary]) -> list[str]:
@@ -368,7 +371,7 @@ def _summarize_reasons(verdict: Verdict) -> str:
 
 
 _SUMMARIZERS = {
-    KEPT: _summarize_kept,
+    PASSED: _summarize_passed,
     EXCEEDED: _summarize_exceeded,
     LOST: _summarize_lost,
     INVALID: _summarize_reasons,
@@ -425,6 +428,9 @@ def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
 
 def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
     conflicts = [ledger.two_primaries for ledger in verdict.ledgers if ledger.two_primaries]
+    checked = verdict.ledgers and all(ledger.servers_known for ledger in verdict.ledgers)
+    if not conflicts and not checked:
+        return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its server")
     return DrillRequirement(
         ONE_PRIMARY, not conflicts, "; ".join(conflicts) or "no two servers acknowledged writes at once"
     )

@@ -114,13 +114,13 @@ class _Page:
             for source in report.plan.sources
         ]
         yield from html_table("Sources", (("source", 0), ("recovery point", 0), ("age", 1), ("size", 1)), sources)
-        runs = sorted((*report.steps, *report.aborted), key=lambda run: run.began)
+        runs = sorted((*report.steps, *report.aborted), key=lambda run: run.start)
         steps = [
             (
                 f"{'◆ ' if run.id in report.critical.steps else ''}{run.id}",
                 run.title,
                 run.status + (f": {run.error}" if run.error else ""),
-                f"{run.began:.1f} s",
+                f"{run.start:.1f} s",
                 format_duration(run.seconds),
             )
             for run in runs
@@ -134,7 +134,7 @@ class _Page:
                     str(attempt.number),
                     attempt.started,
                     attempt.status,
-                    f"{attempt.began:.1f} s",
+                    f"{attempt.start:.1f} s",
                     format_duration(attempt.seconds),
                 )
                 for attempt in report.attempts
@@ -155,7 +155,7 @@ class _Waterfall:
     def __init__(self, report: RestoreReport) -> None:
         self._report = report
         self._axis = TimeAxis(report.attempts, _BARS_LEFT, _BARS_RIGHT)
-        runs = sorted((*report.steps, *report.aborted), key=lambda run: run.began)
+        runs = sorted((*report.steps, *report.aborted), key=lambda run: run.start)
         self._rows = {step: row for row, step in enumerate(dict.fromkeys(run.id for run in runs))}
         self._runs = runs
         self._bottom = _TOP + _ROW_HEIGHT * len(self._rows)
@@ -233,13 +233,13 @@ class _Waterfall:
         outcome = "" if done else f"; {run.status}{': ' if run.error else ''}{run.error}"
         yield (
             f"<title>{escape_html(run.id)}: {escape_html(run.title)}\n"
-            f"from {_format_offset(run.began)}, {format_duration(run.seconds)}{escape_html(outcome)}</title></g>"
+            f"from {_format_offset(run.start)}, {format_duration(run.seconds)}{escape_html(outcome)}</title></g>"
         )
 
     def _span(self, run: StepReport) -> tuple[float, float]:
         """Return a bar's left edge and width, keeping it visible and inside the chart."""
-        left = self._axis.x(run.began)
-        width = max(self._axis.x(run.began + run.seconds) - left, _MIN_BAR_WIDTH)
+        left = self._axis.x(run.start)
+        width = max(self._axis.x(run.start + run.seconds) - left, _MIN_BAR_WIDTH)
         return min(left, _BARS_RIGHT - width), width
 
     def _critical_path_lines(self) -> Iterator[str]:
@@ -308,7 +308,7 @@ def format_report(report: RestoreReport, *, brief: bool = False) -> list[str]:
         [
             printable(step.id),
             _CRITICAL_MARK if step.id in report.critical.steps else "",
-            f"{step.began:.1f} s",
+            f"{step.start:.1f} s",
             f"{step.seconds:.1f} s",
             printable(step.title),
         ]

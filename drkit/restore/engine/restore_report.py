@@ -37,13 +37,13 @@ _SAMPLED_JOURNALS = 20
 
 @dataclass(frozen=True)
 class StepReport:
-    """One run of a step. ``began`` is in seconds since the start of the first attempt."""
+    """One run of a step. ``start`` is in seconds since the start of the first attempt."""
 
     id: str
     action: str
     title: str
     status: str
-    began: float
+    start: float
     seconds: float
     attempt: int
     error: str = ""
@@ -56,11 +56,11 @@ class StepReport:
 
 @dataclass(frozen=True)
 class AttemptReport:
-    """One attempt. ``started`` is RFC 3339 in UTC; ``began`` is in seconds since the first attempt."""
+    """One attempt. ``started`` is RFC 3339 in UTC; ``start`` is in seconds since the first attempt."""
 
     number: int
     started: str
-    began: float
+    start: float
     seconds: float
     status: str
 
@@ -120,7 +120,7 @@ class RestoreReport:
 
     @property
     def started(self) -> str:
-        """When the first attempt began, RFC 3339 in UTC with whole seconds."""
+        """When the first attempt started, RFC 3339 in UTC with whole seconds."""
         return f"{self.attempts[0].started[:19]}Z"
 
     @property
@@ -147,11 +147,15 @@ class RestoreReport:
             "notes": list(self.notes),
             "reissue": list(self.reissue),
             "old_records": [{**asdict(record), "values": list(record.values)} for record in self.old_records],
-            "steps": [{**asdict(step), "critical": step.id in self.critical.steps} for step in self.steps],
-            "aborted": [asdict(step) for step in self.aborted],
+            "steps": [{**_run_as_json(step), "critical": step.id in self.critical.steps} for step in self.steps],
+            "aborted": [_run_as_json(step) for step in self.aborted],
             "critical_path": {"steps": list(self.critical.steps), "seconds": self.critical.seconds},
-            "attempts": [asdict(attempt) for attempt in self.attempts],
+            "attempts": [_run_as_json(attempt) for attempt in self.attempts],
         }
+
+
+def _run_as_json(run: StepReport | AttemptReport) -> dict[str, Any]:
+    return {"began" if key == "start" else key: value for key, value in asdict(run).items()}
 
 
 def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) -> RestoreReport:
@@ -162,12 +166,12 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
     runs: list[StepReport] = []
     steps_by_id = {step.id: step for step in plan.steps}
     for records in by_attempt:
-        number, began = len(attempts) + 1, round((datetime.fromisoformat(records[0]["at"]) - first).total_seconds(), 3)
-        attempt_runs = _collect_runs(records, steps_by_id, number, began)
+        number, start = len(attempts) + 1, round((datetime.fromisoformat(records[0]["at"]) - first).total_seconds(), 3)
+        attempt_runs = _collect_runs(records, steps_by_id, number, start)
         runs += attempt_runs
         seconds = max((record.get("since", 0.0) for record in records), default=0.0)
-        attempts.append(AttemptReport(number, records[0]["at"], began, seconds, _attempt_status(records, attempt_runs)))
-    done = sorted((run for run in runs if run.completed), key=lambda run: run.began)
+        attempts.append(AttemptReport(number, records[0]["at"], start, seconds, _attempt_status(records, attempt_runs)))
+    done = sorted((run for run in runs if run.completed), key=lambda run: run.start)
     messages = _StepMessages(history.records)
     roles = [role for result in history.results.values() for role in result.get("roles_created", ())]
     return RestoreReport(
@@ -177,7 +181,7 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         steps=tuple(done),
         aborted=tuple(run for run in runs if not run.completed),
         critical=find_critical_path(plan.steps, {run.id: run.seconds for run in done}),
-        seconds=round(attempts[-1].began + attempts[-1].seconds, 3),
+        seconds=round(attempts[-1].start + attempts[-1].seconds, 3),
         roles_created=tuple(dict.fromkeys(roles)),
         warnings=tuple(dict.fromkeys((*plan.warnings, *messages.texts(executor.WARNING)))),
         notes=tuple(messages.texts(executor.NOTE)),

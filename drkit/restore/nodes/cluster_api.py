@@ -21,7 +21,7 @@ from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import is_port_open
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, DrkitError, KubeUnreachable, RestoreFailed
-from drkit.common.text_format import join_truncated, printable
+from drkit.common.text_format import join_host_port, join_truncated, printable
 from drkit.restore.nodes import install_k3s, stale_objects
 from drkit.restore.objects.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
 from drkit.restore.plan import cluster_plan
@@ -132,8 +132,9 @@ def open_api_access(server: ApiHost, stack: ExitStack) -> tuple[ApiAccess, tuple
     host, port, tunnel = server.address, api_port(server.node.read(server.kubeconfig) or b""), None
     if not (server.direct and is_port_open(host, port)):
         host, port = tunnel = stack.enter_context(server.node.forward("127.0.0.1", port))
-    url_host = f"[{host}]" if ":" in host else host
-    return install_k3s.read_admin_access(server.node, server.kubeconfig, f"https://{url_host}:{port}"), tunnel
+    return install_k3s.read_admin_access(
+        server.node, server.kubeconfig, f"https://{join_host_port(host, port)}"
+    ), tunnel
 
 
 def read_restore_id(api: KubeApi) -> str:

@@ -12,6 +12,7 @@ from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster import k3s, referenced_files
 from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.common.errors import RestoreFailed
+from drkit.common.text_format import join_host_port
 from drkit.points.archive_reader import TOPOLOGY, open_checked, read_topology
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases import cnpg_recreate
@@ -283,7 +284,7 @@ class NodeSteps:
             cluster_api.set_labels(api, node, self._setups.for_node(name, call).labels)
         first = self._machines.first
         setup = self._setups.for_node(first, call)
-        url = f"https://{self._machines.server(first, call).address}:{setup.settings.api_port}"
+        url = f"https://{join_host_port(self._machines.server(first, call).address, setup.settings.api_port)}"
         call.note(
             f"the new kubeconfig is {setup.kubeconfig} on {nodes[first]}; from other machines, use the server {url}"
         )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from drkit.backup.datastore.external_datastores import tunnel_to_postgresql
 from drkit.cluster import k3s
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, WrongKey
+from drkit.common.text_format import join_host_port
 from drkit.points.archive_reader import open_checked, open_stored_dump
 from drkit.postgres import programs, system_catalog
 from drkit.postgres.database_access import NetworkDatabase
@@ -246,14 +247,14 @@ def external_etcd_commands(settings: K3sSettings, snapshot: str) -> str:
     """
     endpoints = [endpoint.strip() for endpoint in settings.endpoint.split(",") if endpoint.strip()]
     hosts = [endpoint.partition("//")[2].rpartition(":")[0] for endpoint in endpoints]
-    members = ",".join(f"etcd{number}=https://{host}:2380" for number, host in enumerate(hosts, 1))
+    members = ",".join(f"etcd{number}=https://{join_host_port(host, 2380)}" for number, host in enumerate(hosts, 1))
     lines = ["The k3s datastore is an external etcd. Stop all members, then run on each of them as root:"]
     for number, host in enumerate(hosts, 1):
         lines.append(f"  # on {host}, with a copy of {snapshot}")
         lines.append("  mv /var/lib/etcd /var/lib/etcd-old")
         lines.append(
             f"  etcdutl snapshot restore {shlex.quote(snapshot)} --data-dir=/var/lib/etcd --name=etcd{number}"
-            f" --initial-cluster={members} --initial-advertise-peer-urls=https://{host}:2380"
+            f" --initial-cluster={members} --initial-advertise-peer-urls=https://{join_host_port(host, 2380)}"
             " --bump-revision=1000000000 --mark-compacted"
         )
     lines.append("Start all members and check their health:")

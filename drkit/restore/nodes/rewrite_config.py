@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
+from drkit.common.text_format import join_host_port
 from drkit.restore.nodes.config_editor import K3sConfigEditor, as_list
 from drkit.restore.nodes.node_replacement import (
     address_replacer,
@@ -239,8 +240,7 @@ def _rewrite_join(machine: NewNode, rebuild: RebuildSettings, changes: _ChangeLo
     # Servers that share an external datastore find each other there.
     if old_url or machine.role == "agent" or rebuild.etcd:
         join = _join_address(_host(old_url), machine, rebuild)
-        host = f"[{join}]" if ip_family(join) == 6 else join  # noqa: PLR2004 - IPv6
-        changes.set("server", f"https://{host}:{_join_port(old_url, machine, rebuild)}")
+        changes.set("server", f"https://{join_host_port(join, _join_port(old_url, machine, rebuild))}")
     if old_url and _host(old_url) not in rebuild.addresses:
         changes.note(f"the old node joined through {old_url}: switch back once that address points to the new servers")
     if not any(editor.value(key) for key in (_TOKEN_KEYS if machine.role == "agent" else _TOKEN_KEYS[:2])):

@@ -313,9 +313,10 @@ def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[O
         if namespace == _KUBE_SYSTEM and name.endswith(_NODE_PASSWORD_SUFFIX) and _predates_backup(secret, request):
             yield from _delete(SECRETS, secret)
     for lease in objects[LEASES]:
-        # A lease that was renewed after the backup is held by the new server.
+        # Only k3s runs yet. Leases outside kube-system, such as a PostgreSQL primary's, are stale whatever their time.
         renewed = _parse_time(fields.at(lease, "spec", "renewTime"))
-        if _predates_backup(lease, request) and renewed <= request.backup_time:
+        held = fields.namespace(lease) == _KUBE_SYSTEM and renewed > request.backup_time
+        if _predates_backup(lease, request) and not held:
             yield from _delete(LEASES, lease)
     for kind in (ATTACHMENTS, CSI_NODES, NODES):
         for obj in objects[kind]:

@@ -283,3 +283,13 @@ def test_commands_are_logged_without_input_output_or_secrets(node: SshNode, capl
     assert re.search(r"w1: sh -c cat .*: status 0 in \d+\.\d+ s", caplog.text)
     assert "payload" not in caplog.text
     assert "a secret" not in caplog.text
+
+
+def test_ignored_certificate_authority_is_named(host: BorgServer, node: SshNode, tmp_path: Path) -> None:
+    pinned, authority = host.known_hosts.read_text(), f"@cert-authority * {generate_key(tmp_path / 'ca')}"
+    subprocess.run(["ssh-keygen", "-qhs", tmp_path / "ca", "-I", "w1", host.directory / "host_key.pub"], check=True)
+    configure(host, f"HostCertificate {host.directory / 'host_key-cert.pub'}")
+    host.known_hosts.write_text(authority)
+    assert "does not support host certificates" in failure(node).message
+    host.known_hosts.write_text(authority + pinned)
+    assert_login(host)

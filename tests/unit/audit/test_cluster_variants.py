@@ -13,10 +13,14 @@ import pytest
 from drkit.audit import k3s_servers
 from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
 from drkit.audit.from_live_cluster import summarize_backups
+from drkit.audit.outage_model import unresponsive_target_time
+from drkit.audit.settings import read_settings
+from drkit.audit.settings.timing_model import apply_overrides
 from drkit.common.config.model import Config
 from drkit.common.config.sections import ClusterConfig
 from drkit.points.catalog import Catalog
 from tests.certificates import Authority
+from tests.directory_node import DirectoryNode
 from tests.unit.audit.cluster_changes import (
     add_objects,
     balancer_targets,
@@ -24,9 +28,11 @@ from tests.unit.audit.cluster_changes import (
     config_map,
     deployment,
     dns_record,
+    health_check,
     open_port,
     pod_spec,
     scale,
+    server_args,
     single_replica,
     update_servers,
 )
@@ -35,6 +41,8 @@ from tests.unit.audit.test_fixes import rule_findings
 from tests.unit.builders import NOON, point, source
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from drkit.audit.audit_snapshot import BackupState
     from drkit.cluster.nodes.inventory import ClusterMember
     from drkit.points.point import Point
@@ -244,3 +252,37 @@ def test_budget_of_workload_scaled_to_zero_is_kept() -> None:
         by_kind["pods"] = [pod for pod in by_kind["pods"] if pod["metadata"]["namespace"] != "docfast"]
 
     assert rule_findings(hardened(paused), "disruption-budget-idle") == ()
+
+
+def test_rules_follow_a_custom_api_port() -> None:
+    custom = server_args(["--https-listen-port", "7443"])
+    assert rule_findings(hardened(custom, open_port("6443")), "api-open-to-the-world") == ()
+    cluster = hardened(custom, open_port("7000-8000"))
+    (finding,) = rule_findings(cluster, "api-open-to-the-world")
+    assert '"7000-7442"' in finding.fix.commands[0]
+
+    def balance_api(project: Project) -> None:
+        with_api_balancer(project)
+        project["load_balancers"][0]["services"][0]["destination_port"] = 7443
+
+    assert rule_findings(hardened(custom, balance_api), "balancer-one-target") == ()
+
+
+def test_certificates_are_found_in_a_custom_data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = {
+        "/etc/rancher/k3s/config.yaml": "data-dir: /srv/k3s",
+        "/srv/bin/k3s": "#!/bin/sh\n",
+        "/srv/k3s/server/db/state.db": "",
+        "/srv/k3s/server/tls/admin.crt": Authority("k3s-client-ca", NOW).sign("admin", NOW).decode(),
+    }
+    node = DirectoryNode(tmp_path, files)
+    monkeypatch.setattr(k3s_servers, "connect_node", lambda *_: node)
+    found = k3s_servers.with_servers(hardened(), ClusterConfig()).certificates
+    assert "k3s-mgr: /srv/k3s/server/tls/admin.crt" in [certificate.location for certificate in found]
+
+
+@pytest.mark.parametrize("overrides", ["", "node.grace=20s"])
+def test_health_check_without_retries_takes_one_check(overrides: str) -> None:
+    cluster = hardened(change_project=health_check(interval=5, timeout=2, retries=0))
+    duration = unresponsive_target_time(apply_overrides(read_settings(cluster), overrides).checks[0])
+    assert (duration.low, duration.high) == (2, 7)

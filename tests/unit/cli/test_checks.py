@@ -1,9 +1,10 @@
-"""Tests for the clock skew and free space calculations of ``drkit check``."""
+"""Tests for the runner, and the clock skew and free space calculations of ``drkit check``."""
 
 from __future__ import annotations
 
 import pytest
 
+from drkit.cli.checks.runner import CheckRunner, CheckSpec
 from drkit.cli.checks.vault_checks import DiskSpace, compute_skew, parse_df
 
 DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
@@ -38,3 +39,11 @@ def test_free_space_is_parsed_from_df() -> None:
     assert full.is_low
     for other in ("", "borg 1.4.0\n", "a b c\nd e f\n"):
         assert parse_df(other) is None
+
+
+def test_bug_in_a_check_is_its_result() -> None:
+    broken, working = CheckRunner().start([CheckSpec("broken", lambda: str(1 / 0)), CheckSpec("working", lambda: "")])
+    result = broken.wait()
+    assert (result.status, result.exit_code) == ("failed", 1)
+    assert result.message == "unexpected error: ZeroDivisionError: division by zero"
+    assert working.wait().ok

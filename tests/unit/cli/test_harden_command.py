@@ -12,14 +12,14 @@ import yaml
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.cluster import lease
+from drkit.cluster import k3s, lease
 from drkit.cluster.addons import OwnedAddon, ensure_manifests, ensure_skip_files, find_owned_addons
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.config.loader import load_config
 from tests.contract.api_field_ownership import FieldOwnership
 from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
+from tests.directory_node import DirectoryNode
 from tests.unit.cluster.test_patches import deployment, live_object
 
 if TYPE_CHECKING:
@@ -144,24 +144,28 @@ spec: {template: {spec: {containers: [{name: coredns, image: "coredns:1"}]}}}
 """
 
 
+def custom_server(root: Path) -> tuple[DirectoryNode, Path]:
+    """Return a server with its own ``data-dir``, and its directory of manifests."""
+    manifests = "/srv/k3s/server/manifests"
+    node = DirectoryNode(root / "k3s-mgr", {k3s.CONFIG: "data-dir: /srv/k3s", f"{manifests}/coredns.yaml": COREDNS})
+    return node, node.path(manifests)
+
+
 def test_owned_addon_gets_a_skip_file(api_server: MemoryApi, tmp_path: Path) -> None:
-    directory = str(tmp_path)
-    (tmp_path / "coredns.yaml").write_text("kind: Deployment\n", encoding="utf-8")
+    node, directory = custom_server(tmp_path)
     (coredns,) = load_owned_addons(api_server, tmp_path)
 
     def states(name: str, *, dry_run: bool) -> list[str]:
-        found = ensure_skip_files(
-            [LocalNode("k3s-mgr")], [replace(coredns, name=name)], dry_run=dry_run, directory=directory
-        )
+        found = ensure_skip_files([node], [replace(coredns, name=name)], dry_run=dry_run)
         return [result.state for result in found]
 
     assert states("coredns", dry_run=True) == [DRIFTED]
-    assert not (tmp_path / "coredns.yaml.skip").exists()
+    assert not (directory / "coredns.yaml.skip").exists()
     assert states("coredns", dry_run=False) == [APPLIED]
-    assert (tmp_path / "coredns.yaml.skip").is_file()
+    assert (directory / "coredns.yaml.skip").is_file()
     assert states("coredns", dry_run=False) == [UNCHANGED]
     assert states("../coredns", dry_run=False) == states("own-thing", dry_run=False) == [REFUSED]
-    assert sorted(file.name for file in tmp_path.glob("*.yaml*")) == ["coredns.yaml", "coredns.yaml.skip", "drkit.yaml"]
+    assert sorted(file.name for file in directory.iterdir()) == ["coredns.yaml", "coredns.yaml.skip"]
 
 
 def load_owned_addons(
@@ -171,9 +175,8 @@ def load_owned_addons(
 
 
 def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path: Path) -> None:
-    directory, api = tmp_path / "manifests", connect(api_server.access)
-    directory.mkdir()
-    (directory / "coredns.yaml").write_text(COREDNS, encoding="utf-8")
+    node, directory = custom_server(tmp_path)
+    api = connect(api_server.access)
     live = live_object(api_server, DEPLOYMENTS, "coredns")
     live["metadata"]["annotations"] = {
         "objectset.rio.cattle.io/applied": "H4sI",
@@ -182,7 +185,7 @@ def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path
     live["spec"]["replicas"] = 3
 
     def take_over(found: tuple[OwnedAddon, ...], *, dry_run: bool = False) -> PatchResult:
-        (result,) = ensure_manifests([LocalNode("k3s-mgr")], found, api, dry_run=dry_run, directory=str(directory))
+        (result,) = ensure_manifests([node], found, api, dry_run=dry_run)
         return result
 
     found, manifest = load_owned_addons(api_server, tmp_path), directory / "drkit-coredns.yaml"
@@ -209,14 +212,15 @@ def test_owned_addon_gets_a_replacement_manifest(api_server: MemoryApi, tmp_path
 
 def test_object_missing_from_the_packaged_manifest_cannot_be_owned(api_server: MemoryApi, tmp_path: Path) -> None:
     found, api = load_owned_addons(api_server, tmp_path), connect(api_server.access)
+    node, directory = custom_server(tmp_path)
     for text, message in (
         (COREDNS.replace("Deployment", "DaemonSet"), "Deployment kube-system coredns"),
         ("{", "not a valid manifest"),
     ):
-        (tmp_path / "coredns.yaml").write_text(text, encoding="utf-8")
-        (result,) = ensure_manifests([LocalNode("k3s-mgr")], found, api, dry_run=False, directory=str(tmp_path))
+        (directory / "coredns.yaml").write_text(text, encoding="utf-8")
+        (result,) = ensure_manifests([node], found, api, dry_run=False)
         assert (result.state, message in result.reason) == (REFUSED, True)
-        assert not (tmp_path / "drkit-coredns.yaml").exists()
+        assert not (directory / "drkit-coredns.yaml").exists()
 
 
 def test_addon_name_comes_from_the_k3s_annotation(api_server: MemoryApi, tmp_path: Path) -> None:

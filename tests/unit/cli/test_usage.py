@@ -147,3 +147,18 @@ def test_wide_table_is_fitted_without_losing_text(first: str) -> None:
     lines = fit_table(["NAME", "TEXT"], [[first, "some-word " * 30]], 80)
     assert max(map(len, lines)) <= 80
     assert ("\n".join(lines).count("some-word"), "\n".join(lines).count(first)) == (30, 1)
+
+
+def test_into_with_plan_extracts_nothing(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["restore", "--into", str(tmp_path / "out"), "--plan"])
+    assert result.exit_code == 2
+    assert "--into and --plan cannot be combined" in result.output
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("command", COMMANDS["lab",].commands)
+def test_lab_names_the_missing_docker_package(command: str) -> None:
+    script = "import sys; sys.modules['docker'] = None; from drkit.cli.main import app; app()"
+    result = subprocess.run([sys.executable, "-c", script, "lab", command], capture_output=True, text=True, check=False)
+    assert result.returncode == 16
+    assert "needs the Python package docker" in result.stderr

@@ -109,7 +109,7 @@ def test_blocked_client_is_probed_through_its_own_proxy() -> None:
     )
     probe = drill.probes[0]
     assert (probe.name, probe.where) == ("kube-api/by w1", "https://127.0.0.1:6444/readyz on w1")
-    assert probe.options == {"server": "https://127.0.0.1:6444", "via": "hit"}
+    assert probe.options == {"server": "https://127.0.0.1:6444", "via": "affected"}
     assert "there is one" in _preflight_error(reference(), scenario).message
 
 
@@ -162,7 +162,7 @@ def test_probes_get_names_and_addresses() -> None:
         "service": "postgres/main-db-pooler",
         "address": "10.43.0.21:5432",
         "database": "drkit_drill",
-        "via": "spared",
+        "via": "unaffected",
     }
     assert by_name["sql-read/main-db-ro"].options["database"] == "drkit_drill"
     assert by_name["dns/kubernetes.default.svc.cluster.local"].options["address"] == "10.43.0.10:53"
@@ -297,7 +297,7 @@ def test_ready_pods_are_selected_by_labels_and_namespace() -> None:
         ({"kind": "sql-write", "through": "service"}, {"services": ()}, "no service postgres/main-db-rw"),
         ({"kind": "dns"}, {"services": ()}, "no DNS service"),
         ({"kind": "kube-api"}, {"servers": ()}, "no server to probe (kubeconfig)"),
-        ({"kind": "kube-api", "at": "spared"}, {"api": ()}, "no server to probe (spared)"),
+        ({"kind": "kube-api", "at": "unaffected"}, {"api": ()}, "no server to probe (unaffected)"),
     ],
 )
 def test_unresolvable_probe_is_refused(probe: dict[str, Any], without: dict[str, Any], message: str) -> None:

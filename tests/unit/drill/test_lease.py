@@ -231,3 +231,9 @@ def test_forbidden_or_unreachable_api_raises(api_server: MemoryApi) -> None:
         access = stopped.access
     with pytest.raises(KubeUnreachable), acquire_lease(connect(access, FAIL_FAST_LIMITS), "drill"):
         raise AssertionError
+
+
+def test_api_without_leases_is_an_error(api_server: MemoryApi) -> None:
+    api_server.fail("leases", times=20, status=404)
+    with pytest.raises(KubeRefused), acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill"):
+        raise AssertionError

@@ -39,7 +39,7 @@ SQL = {
     "service": "postgres/main-db-rw",
     "address": "10.43.7.7:5432",
     "database": "drkit_drill",
-    "via": "spared",
+    "via": "unaffected",
 }
 
 
@@ -96,7 +96,7 @@ def test_internal_services_share_tunnels_through_unaffected_node() -> None:
 
 def test_probe_can_tunnel_through_affected_node() -> None:
     assert (
-        connection_for(probe("sql-write", **{**SQL, "via": "hit"}), cluster_access()).connect.tunnel
+        connection_for(probe("sql-write", **{**SQL, "via": "affected"}), cluster_access()).connect.tunnel
         == "10.43.7.7:5432 by w1"
     )
 
@@ -120,7 +120,7 @@ def test_firewalled_api_is_probed_through_a_node(monkeypatch: pytest.MonkeyPatch
 
 
 def test_agent_api_proxy_is_probed_through_affected_node() -> None:
-    connection = connection_for(probe("kube-api", server="https://127.0.0.1:6444", via="hit"), cluster_access())
+    connection = connection_for(probe("kube-api", server="https://127.0.0.1:6444", via="affected"), cluster_access())
     assert (connection.access.server, connection.connect.tunnel) == ("https://127.0.0.1:6444", "127.0.0.1:6444 by w1")
 
 

@@ -30,7 +30,7 @@ OBJECTS: dict[str, list[dict[str, Any]]] = {
     SERVICE: [{"metadata": {"namespace": "postgres", "name": "main-db-pooler"}, "spec": {"selector": LABELS}}],
     POD: [{"metadata": {"namespace": "postgres", "name": "pooler-1", "labels": LABELS}}],
 }
-SQL_OPTIONS = {"service": "postgres/main-db-pooler", "address": "10.43.0.21:5432", "via": "spared"}
+SQL_OPTIONS = {"service": "postgres/main-db-pooler", "address": "10.43.0.21:5432", "via": "unaffected"}
 DNS_OPTIONS = {"service": "kube-system/kube-dns", "address": "10.43.0.10:53", "host": "kubernetes.default"}
 
 

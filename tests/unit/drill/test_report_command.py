@@ -56,7 +56,7 @@ def _remove_end_entry(path: Path) -> None:
 @pytest.mark.parametrize(
     ("make", "damage", "status", "message"),
     [
-        (_sample_drill, lambda _: None, 0, "kept: every window"),
+        (_sample_drill, lambda _: None, 0, "passed: every window met"),
         (lambda: _sample_drill(3.0), lambda _: None, 20, "exceeded: page was down for 3.0 ± 0.5 s, 1.0 s more"),
         (lambda: _lose_writes(_sample_drill()), lambda _: None, 21, "lost: 3 of "),
         (lambda: _lose_writes(_sample_drill(3.0)), _remove_end_entry, 21, "lost: 3 of "),
@@ -126,7 +126,7 @@ def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> N
     assert len(trend["unreadable"]) == 1
     assert "20261105T024500Z-worker-down" in trend["unreadable"][0]
     code, output = _run_command("report", "--trend", "worker-down")
-    assert (code, "4 runs: 2 kept, 1 exceeded, 1 invalid" in output) == (0, True)
+    assert (code, "4 runs: 2 passed, 1 exceeded, 1 invalid" in output) == (0, True)
     assert "skipped: 20261105T024500Z-worker-down" in output
     assert (tmp_path / "home/drkit/drills/worker-down.trend.html").is_file()
 

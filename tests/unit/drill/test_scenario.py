@@ -227,7 +227,7 @@ def test_schema_accepts_shipped_scenarios_and_locates_errors() -> None:
 def test_shipped_scenario_has_rationale_suite_window_and_schema(name: str) -> None:
     entry = find_scenario(name, None)
     scenario = load_scenario(entry.file)
-    assert scenario.why
+    assert scenario.description
     assert scenario.suite
     assert any(probe.window is not None for probe in scenario.probes)
     first = entry.file.read_text(encoding="utf-8").partition("\n")[0]
@@ -281,3 +281,11 @@ def test_all_invalid_files_are_reported_together(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError) as refused:
         load_scenarios(find_scenarios(tmp_path / "drkit.yaml"))
     assert [Path(line.split(":")[0]).name for line in refused.value.message.splitlines()] == ["a.yaml", "b.yaml"]
+
+
+@pytest.mark.parametrize(("old", "new"), [("spared", "unaffected"), ("hit", "affected")])
+def test_old_spellings_mean_the_same(old: str, new: str) -> None:
+    def parse(key: str, via: str) -> Scenario:
+        return Scenario.model_validate(YAML().load(f"{key}: text\n" + MINIMAL.replace("15s", f"15s, via: {via}")))
+
+    assert parse("why", old) == parse("description", new)

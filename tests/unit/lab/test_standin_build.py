@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import tarfile
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.common.errors import PreflightFailed
 from drkit.lab import image_recipes, packages
 from drkit.lab.image_recipes import RECIPES_DIRECTORY
 from drkit.lab.k3s import standin_build
@@ -79,3 +81,16 @@ def test_image_contains_its_program_and_is_reproducible(tmp_path: Path) -> None:
             assert content.getmember("x").mode == 0o755
     assert manifest[0]["RepoTags"] == ["localhost/drkit-lab/x:1"]
     assert (configuration["architecture"], configuration["config"]["Entrypoint"]) == ("amd64", ["/x"])
+
+
+def test_postgresql_is_installed_once_and_under_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def download(_name: str, _specs: list[str], _scratch: Path, prefix: Path) -> None:
+        downloads.append(prefix)
+        with pytest.raises(PreflightFailed, match="still being downloaded"):
+            packages.install_postgresql(tmp_path)
+
+    downloads: list[Path] = []
+    monkeypatch.setattr(packages, "_download_conda", download)
+    monkeypatch.setattr(packages, "_DOWNLOAD_SECONDS", 0.0)
+    for _ in range(2):
+        assert [packages.install_postgresql(tmp_path).parent] == downloads

@@ -25,7 +25,7 @@ from drkit.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, Vaul
 from tests.http_sink import Sink, sink
 from tests.prometheus import program
 from tests.unit.builders import NOON, failed, point, source
-from tests.unit.drill.report.example import kept
+from tests.unit.drill.report.example import passed
 from tests.unit.monitor.test_status_assessment import EVIL, HOUR, make_facts
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def sample_status(**overrides: Any) -> StatusAssessment:
     fields = {
         "jobs": jobs,
         "restores": restores,
-        "drills": (kept(),),
+        "drills": (passed(),),
         "escrow": EscrowFacts(None),
         "continuous": (ContinuousStatus(source="database/billing", lag_seconds=31),),
     }
@@ -98,11 +98,11 @@ def test_status_is_exported_as_metrics() -> None:
         metric_key("drkit_point_verified_timestamp_seconds", level="restored"): (NOON - 7 * HOUR).timestamp(),
         metric_key("drkit_restore_rto_seconds", target="spare"): 96.2,
         metric_key("drkit_restore_rpo_seconds", target="spare"): 19800.0,
-        metric_key("drkit_drill_outcome", scenario=kept().scenario, outcome=kept().outcome): 1.0,
+        metric_key("drkit_drill_outcome", scenario=passed().scenario, outcome="passed"): 1.0,
         metric_key("drkit_job_failing", job_name="backup/databases", kind="backup"): 1.0,
         metric_key("drkit_job_last_exit_code", job_name="backup/databases", kind="backup"): 3.0,
-        metric_key("drkit_standing", verdict="at risk"): 1.0,
-        metric_key("drkit_standing", verdict="safe"): 0.0,
+        metric_key("drkit_status", verdict="at risk"): 1.0,
+        metric_key("drkit_status", verdict="safe"): 0.0,
         metric_key("drkit_escrow_timestamp_seconds"): 0.0,
         metric_key("drkit_wal_lag_seconds", source="database/billing"): 31.0,
     }
@@ -136,7 +136,7 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
         return sample_status(), None
 
     monkeypatch.setattr("drkit.cli.status.read_cluster_status", fake_status)
-    assert "drkit_standing" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
+    assert "drkit_status" in CliRunner().invoke(app, ["metrics", "--config", str(file)]).stdout
     assert [vault.repository.lock_wait for vault in setups[0].vaults.values()] == [30]
 
 
@@ -149,7 +149,7 @@ def test_unreachable_vault_yields_absent_metrics_instead_of_zeros() -> None:
     assert metrics[metric_key("drkit_vault_up", vault="databases")] == 0.0
     assert metric_key("drkit_points") not in metrics
     assert not [name for name, _ in metrics if name.startswith("drkit_source_")]
-    assert metrics[metric_key("drkit_standing", verdict="would be lost")] == 1.0
+    assert metrics[metric_key("drkit_status", verdict="would be lost")] == 1.0
 
 
 def test_cardinality_is_bounded() -> None:
@@ -161,7 +161,9 @@ def test_cardinality_is_bounded() -> None:
     )
     exported = [key for key in metrics if key[0] == "drkit_source_copies"]
     assert len(exported) == CARDINALITY_LIMITS["sources"]
-    assert metrics[metric_key("drkit_left_out", what="sources")] == 7 + 2 + 1  # the configured one, which has no backup
+    assert (
+        metrics[metric_key("drkit_omitted_items", kind="sources")] == 7 + 2 + 1
+    )  # the configured one, which has no backup
     parse_metrics(prometheus.render_metrics(assess_status(make_facts(point(NOON, [source(name) for name in long])))))
 
 
@@ -223,11 +225,11 @@ def test_pod_replaces_only_its_job_and_vault_groups(gateway: Sink) -> None:
         {name for name, _ in pushed[group]} for group in ("/part/databases-postgres", "/vault/databases")
     )
     assert {"drkit_job_failing", "drkit_drill_outcome"} <= job_metrics
-    assert {"drkit_verification_timestamp_seconds", "drkit_proof_age_limit_seconds"} <= job_metrics, (
+    assert {"drkit_verification_timestamp_seconds", "drkit_verification_age_limit_seconds"} <= job_metrics, (
         "a rule compares them"
     )
     assert {"drkit_vault_up", "drkit_source_copies", "drkit_collected_timestamp_seconds"} <= vault_metrics
-    assert not {"drkit_standing", "drkit_escrow_timestamp_seconds", "drkit_points"} & (job_metrics | vault_metrics)
+    assert not {"drkit_status", "drkit_escrow_timestamp_seconds", "drkit_points"} & (job_metrics | vault_metrics)
     vaults = {dict(labels).get("vault") for _, labels in pushed["/vault/databases"]}
     assert vaults == {"databases", None}
 
@@ -254,7 +256,7 @@ def test_endpoint_serves_the_current_status_in_the_requested_format() -> None:
         open_metrics = urllib3.request(
             "GET", address, headers={"Accept": "application/openmetrics-text; version=1.0.0"}, retries=False
         )
-    key = metric_key("drkit_standing", verdict="would be lost")
+    key = metric_key("drkit_status", verdict="would be lost")
     assert [parse_metrics(response.data.decode())[key] for response in (first, second)] == [0.0, 1.0]
     assert open_metrics.data.decode().endswith("# EOF\n")
     with pytest.raises(UsageError), prometheus.serve_metrics(lambda: now, "192.0.2.1", 0):

@@ -371,3 +371,11 @@ def test_clock_set_back_causes_a_reminder() -> None:
     changes = select_changes(sent_alerts, [BROKEN], (), NOON, ALL, DAY)
     assert changes.reminders == (BROKEN,)
     assert "unknown time" in compose_notification("docfast", changes, sent_alerts, NOON).body
+
+
+@pytest.mark.parametrize("third_status", [200, 403])
+def test_undelivered_alert_keeps_its_first_time(server: Sink, harness: NotifierHarness, third_status: int) -> None:
+    for hour, status in enumerate((403, 403, third_status, 200)):
+        harness.clock.at, server.status = NOON + hour * HOUR, status
+        harness.new_notifier()(event(JobChange.RECOVERY if hour == 3 else JobChange.FAILURE))
+    assert "resolved after 3 h" in harness.messages()[-1]["message"]

@@ -74,9 +74,9 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
     return replace(StatusFacts(now, status, (vault,), summaries), **overrides)
 
 
-def finding_keys(result: StatusAssessment, *weights: str) -> list[str]:
-    """Return the keys of the findings that have one of these weights."""
-    return [finding.key for finding in result.findings if finding.severity in weights]
+def finding_keys(result: StatusAssessment, *severities: str) -> list[str]:
+    """Return the keys of the findings that have one of these severities."""
+    return [finding.key for finding in result.findings if finding.severity in severities]
 
 
 GOOD_POINT = point(NOON, verified="restored")
@@ -202,8 +202,8 @@ def test_verdict_is_the_worst_finding_and_has_a_reason(
     points = [point(NOON - age * HOUR, verified="restored" if verified else None) for age in sorted(ages)]
     vaults = (VaultFacts("databases", reachable=reachable, error="" if reachable else "down"),)
     result = assess_status(make_facts(*points, vaults=vaults, escrow=escrow))
-    weights = [finding.severity for finding in result.findings if finding.severity != NOTE]
-    assert result.verdict == max(weights, key=VERDICTS.index, default=SAFE)
+    severities = [finding.severity for finding in result.findings if finding.severity != NOTE]
+    assert result.verdict == max(severities, key=VERDICTS.index, default=SAFE)
     assert bool(result.reasons) == (result.verdict != SAFE)
     assert (result.verdict == SAFE) <= (reachable and verified)
     assert next(status_report.render_status_text(result)).startswith(f"docfast: {result.verdict.upper()}")

@@ -7,11 +7,15 @@ from typing import Any, NoReturn, cast
 
 import pytest
 
+from drkit.cluster import k3s
+from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import PendingDataDetails, Step
 from drkit.restore.nodes.node_steps import NodeSteps
+from drkit.restore.nodes.stale_objects import NODES
 from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
+from tests.contract.api_server import memory_api
 
 
 def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,3 +36,22 @@ def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pyte
         with pytest.raises(KubeUnreachable):
             startup.actions()[REMOVE_STALE_OBJECTS].run(call)
     assert started == ["k3s-1"]
+
+
+def test_kubeconfig_note_has_a_valid_ipv6_url() -> None:
+    notes: list[str] = []
+    server = SimpleNamespace(name="k3s-1", address="2001:db8::1")
+    setup = SimpleNamespace(labels={}, kubeconfig=k3s.KUBECONFIG, settings=k3s.K3sSettings(api_port=7443))
+    machines: Any = SimpleNamespace(
+        first="k3s-1", planned=["k3s-1"], machine=lambda *_: server, server=lambda *_: server
+    )
+    setups: Any = SimpleNamespace(for_node=lambda *_: setup, cni_comes_from_manifests=lambda _: False)
+    with memory_api() as api_server:
+        api_server.resources = [NODES]
+        ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+        api_server.put(NODES, {"metadata": {"name": "k3s-1"}, "status": ready})
+        admin: Any = SimpleNamespace(api=lambda _: connect(api_server.access))
+        NodeSteps(cast("Any", None), machines, setups, admin)._set_labels(
+            cast("Any", SimpleNamespace(note=notes.append))
+        )
+    assert notes[0].endswith("https://[2001:db8::1]:7443")

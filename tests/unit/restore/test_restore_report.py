@@ -105,7 +105,7 @@ def _resumed() -> RestoreReport:
 def test_report_covers_all_attempts_and_the_time_between_them() -> None:
     result = _resumed()
     assert [attempt.status for attempt in result.attempts] == ["failed", "killed", "finished"]
-    assert [attempt.began for attempt in result.attempts] == [0, 600, 7800]
+    assert [attempt.start for attempt in result.attempts] == [0, 600, 7800]
     assert result.seconds == 7800 + result.attempts[-1].seconds
     assert {(run.id, run.status, run.attempt) for run in result.aborted} == {
         ("join k3s-w2", "failed", 1),
@@ -216,7 +216,7 @@ def test_time_axis_is_monotonic_with_fixed_gaps_and_spaced_ticks(
         reports.append(AttemptReport(number, "", started, seconds, "failed"))
         started += seconds + gap
     axis = TimeAxis(reports, 300, 1000)
-    end = reports[-1].began + reports[-1].seconds
+    end = reports[-1].start + reports[-1].seconds
     first, second = sorted(moment * end for moment in moments)
     assert 300 <= axis.x(first) <= axis.x(second) <= 1000 + 1e-6
     assert all(gap.right - gap.left == pytest.approx(GAP_WIDTH) for gap in axis.gaps)

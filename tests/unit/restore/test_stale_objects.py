@@ -339,3 +339,8 @@ def test_network_volume_stays_bound_unless_it_is_replaced() -> None:
     assert (deleted.verb, deleted.description) == ("delete", "PersistentVolume pv")
     assert created.content is not None
     assert "volumeName" not in created.content["spec"]
+
+
+def test_lease_of_a_primary_is_deleted_even_if_its_clock_was_ahead() -> None:
+    lease = make_object(stale_objects.LEASES, "db", spec={"holderIdentity": "db-1", "renewTime": NEW})
+    assert ("delete", "Lease app/db") in planned_operations(lease)

@@ -133,3 +133,8 @@ def test_command_sources_and_volumes_get_permissions_only_in_their_namespaces() 
     subjects = [subject for obj in added for subject in obj.get("subjects", ())]
     assert subjects == [{"kind": "ServiceAccount", "name": "drkit-everything", "namespace": "drkit"}] * 2
     assert "shop/db" in rendered.files["overlays/x/everything-drkit/drkit.yaml"]
+
+
+def test_custom_api_port_replaces_the_default() -> None:
+    rendered = render_tree(config(cronjobs={"api_port": 7443}), "x", {}, {})
+    assert _egress_ports(rendered, "drkit-everything") == {53, 23, 443, 7443, 22}

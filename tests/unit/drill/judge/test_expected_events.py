@@ -17,7 +17,7 @@ from drkit.drill.record import (
     WATCH_ERROR,
 )
 from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import has_reason, page_drill
 from tests.unit.drill.record_builder import WORKER, RecordBuilder
 
@@ -32,7 +32,7 @@ def _observed_events(drill: RecordBuilder) -> list[tuple[str, str, float]]:
 def test_promotion_is_reported_with_time_since_fault() -> None:
     drill = page_drill().promotion(4.0, 5.0).expecting(PROMOTED)
     verdict = judge_record(drill.entries())
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert _observed_events(drill) == [(PROMOTED, "main-db-2", 5.0)]
 
 
@@ -66,7 +66,7 @@ def _add_replacement_pod(
 def test_replacement_pod_on_another_node_counts_as_rescheduled() -> None:
     drill = _add_replacement_pod(page_drill()).expecting(RESCHEDULED)
     assert _observed_events(drill) == [(RESCHEDULED, "docfast/docfast-aaaaaa-22222", 6.0)]
-    assert judge_record(drill.entries()).outcome == KEPT
+    assert judge_record(drill.entries()).outcome == PASSED
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_watch_error_is_noted_once() -> None:
         drill.event(after, WATCH_ERROR, "pods", message="forbidden")
     verdict = judge_record(drill.entries())
     assert (verdict.outcome, verdict.notes) == (
-        KEPT,
+        PASSED,
         ("the watch of pods was incomplete: forbidden; events may be missing",),
     )
 
@@ -155,7 +155,7 @@ def test_watch_error_is_noted_once() -> None:
 @pytest.mark.parametrize(
     ("ended", "outcome", "message"),
     [
-        ({"status": "0", "message": "20261122T024512Z-abc"}, KEPT, ""),
+        ({"status": "0", "message": "20261122T024512Z-abc"}, PASSED, ""),
         ({"status": "3", "message": "database/shop: gone"}, EXCEEDED, "failed with exit code 3: database/shop: gone"),
         ({"status": "-9"}, EXCEEDED, "failed with exit code -9"),
         (None, INVALID, "concurrent backup was not recorded"),

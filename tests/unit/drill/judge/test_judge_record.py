@@ -11,7 +11,7 @@ import pytest
 from drkit.common.errors import UsageError
 from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import FORMAT, BeginEntry, InstanceRows, ProbeResult, Recorder, to_line
-from drkit.drill.verdict import INVALID, KEPT
+from drkit.drill.verdict import INVALID, PASSED
 from tests.unit.drill.judge.record_edits import page_drill
 from tests.unit.drill.record_builder import typical_drill
 
@@ -44,7 +44,7 @@ def test_unknown_entry_types_are_skipped(tmp_path: Path) -> None:
     """A newer drkit may add entry types without changing the format number."""
     path = page_drill().write(tmp_path / "record.jsonl")
     path.write_bytes(path.read_bytes() + b'{"entry":"weather","at":1.0,"rain":true}\n')
-    assert judge_file(path).outcome == KEPT
+    assert judge_file(path).outcome == PASSED
 
 
 def test_newer_format_is_rejected_with_drkit_version(tmp_path: Path) -> None:

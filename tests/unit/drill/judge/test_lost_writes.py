@@ -9,8 +9,9 @@ import pytest
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows, ProbeResult
 from drkit.drill.report import verdict_text
+from drkit.drill.report.verdict_text import list_requirements
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.unit.drill.judge.record_edits import edit_entries, edit_requests, has_note, has_reason, page_drill
 from tests.unit.drill.record_builder import RecordBuilder, ranges
 
@@ -30,7 +31,7 @@ def _write_drill(*invariants: str) -> RecordBuilder:
 def test_drill_passes_when_all_instances_have_all_acknowledged_rows() -> None:
     verdict = judge_record(_write_drill().entries())
     (ledger,) = verdict.ledgers
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert (ledger.acknowledged, ledger.failed, ledger.unknown, ledger.lost) == (74, 9, 1, ())
     assert ledger.missing == ((FIRST, 0), (SECOND, 0))
 
@@ -90,7 +91,7 @@ def test_unacknowledged_rows_may_be_missing_or_present() -> None:
     stored = ranges(sorted({*drill.acknowledged(WRITE), 33}))
     drill.rows = [InstanceRows(43.0, WRITE, FIRST, "primary", stored)]
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.notes, verdict.ledgers[0].unknown_committed) == (KEPT, (), 1)
+    assert (verdict.outcome, verdict.notes, verdict.ledgers[0].unknown_committed) == (PASSED, (), 1)
 
 
 def test_stored_rows_of_failed_writes_are_noted() -> None:
@@ -98,7 +99,7 @@ def test_stored_rows_of_failed_writes_are_noted() -> None:
     drill.rows = [InstanceRows(43.0, WRITE, FIRST, "primary", ranges(sorted({*drill.acknowledged(WRITE), 24, 25})))]
     verdict = judge_record(drill.entries())
     assert (verdict.outcome, verdict.notes) == (
-        KEPT,
+        PASSED,
         ("2 writes of write committed despite an error",),
     )
     assert verdict.ledgers[0].unexpected == 0
@@ -112,7 +113,7 @@ def test_duplicate_rows_are_noted() -> None:
         InstanceRows(43.0, WRITE, SECOND, "replica", stored, {"8": 2}),
     ]
     verdict = judge_record(drill.entries())
-    assert (verdict.outcome, verdict.ledgers[0].duplicated) == (KEPT, (8,))
+    assert (verdict.outcome, verdict.ledgers[0].duplicated) == (PASSED, (8,))
     assert has_note(verdict, "1 row of write stored more than once: 8")
 
 
@@ -126,18 +127,18 @@ def test_unexpected_rows_are_counted_without_expanding_ranges() -> None:
 
 
 def test_unreachable_instance_invalidates_run_only_if_durability_is_required() -> None:
-    for invariants, outcome in (((NOTHING_LOST,), INVALID), ((ONE_PRIMARY,), KEPT)):
+    for invariants, outcome in (((NOTHING_LOST,), INVALID), ((ONE_PRIMARY,), PASSED)):
         drill = _write_drill(*invariants).instance(FIRST, "primary").instance(SECOND, "replica", error="no answer")
         verdict = judge_record(drill.entries())
         assert (verdict.outcome, verdict.ledgers[0].unchecked) == (outcome, (SECOND,))
         assert has_reason(verdict, "could not be queried") is (outcome == INVALID)
-        assert has_note(verdict, "could not be queried") is (outcome == KEPT)
+        assert has_note(verdict, "could not be queried") is (outcome == PASSED)
 
 
 def test_latest_result_of_an_instance_is_used() -> None:
     drill = _write_drill().instance(FIRST, "primary").instance(SECOND, "replica")
     failed_read = InstanceRows(42.5, WRITE, SECOND, "replica", message="it is starting")
-    assert judge_record([failed_read, *drill.entries()]).outcome == KEPT
+    assert judge_record([failed_read, *drill.entries()]).outcome == PASSED
 
 
 @pytest.mark.parametrize("roles", [(), ("replica", "replica")])
@@ -170,19 +171,21 @@ def test_row_is_acknowledged_if_any_attempt_was() -> None:
 
 
 def test_two_primaries_at_the_end_violate_invariant() -> None:
-    for invariants, outcome in (((NOTHING_LOST, ONE_PRIMARY), EXCEEDED), ((NOTHING_LOST,), KEPT)):
+    for invariants, outcome in (((NOTHING_LOST, ONE_PRIMARY), EXCEEDED), ((NOTHING_LOST,), PASSED)):
         verdict = judge_record(
             _write_drill(*invariants).instance(FIRST, "primary").instance(SECOND, "primary").entries()
         )
         assert verdict.outcome == outcome
         assert has_reason(verdict, f"at the end {FIRST} and {SECOND} both") is (outcome == EXCEEDED)
+        unmet = [requirement.name for requirement in list_requirements(verdict) if not requirement.met]
+        assert unmet == ([ONE_PRIMARY] if outcome == EXCEEDED else [])
 
 
 def test_unreachable_instance_is_not_a_second_primary() -> None:
     verdict = judge_record(
         _write_drill(ONE_PRIMARY).instance(FIRST, "primary").instance(SECOND, "primary", error="gone").entries()
     )
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
 
 
 def test_sample_drill_has_all_three_write_outcomes() -> None:

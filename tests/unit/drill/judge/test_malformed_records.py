@@ -15,7 +15,7 @@ from drkit.drill import history, record
 from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import MAX_LINE_BYTES, ClusterEvent, EndEntry, FaultPhase, ProbeResult, from_line, to_line
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
-from drkit.drill.verdict import INVALID, KEPT
+from drkit.drill.verdict import INVALID, PASSED
 from tests.unit.drill.judge.record_edits import PAGE, edit_entries, edit_requests, has_reason, page_drill
 from tests.unit.drill.record_builder import RecordBuilder
 
@@ -101,7 +101,7 @@ def test_unparsable_line_is_skipped(tmp_path: Path, line: bytes) -> None:
     path = page_drill(outage_seconds=0.0).write(tmp_path / "20261122T024500Z-worker-down.jsonl")
     path.write_bytes(path.read_bytes() + line + b"\n")
     verdict = judge_file(path)
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     history.write_reports(path, verdict)
 
 
@@ -156,7 +156,7 @@ def test_invalid_cluster_timestamp_is_ignored(stamp: str) -> None:
         judge_record(
             [*drill.entries(), ClusterEvent(13.0, record.NODE_NOT_READY, "k3s-w1", {"within": "9"}, stamp)]
         ).outcome
-        == KEPT
+        == PASSED
     )
 
 

@@ -8,7 +8,7 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import PATCHES_CHECKED
 from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import PATCHES_KEPT
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import has_note, has_reason, page_drill
 
 LOST = "Deployment kube-system/coredns (spec.replicas)"
@@ -17,10 +17,10 @@ LOST = "Deployment kube-system/coredns (spec.replicas)"
 @pytest.mark.parametrize(
     ("details", "outcome", "message"),
     [
-        ({"declared": "2", "before": "2"}, KEPT, ""),
+        ({"declared": "2", "before": "2"}, PASSED, ""),
         ({"declared": "2", "before": "2", "lost": LOST}, EXCEEDED, f"patches were lost: {LOST}"),
         ({"declared": "2", "before": "2", "message": "the API is away"}, INVALID, "the API is away"),
-        ({"declared": "two"}, KEPT, ""),
+        ({"declared": "two"}, PASSED, ""),
     ],
 )
 def test_lost_patch_fails_drill_and_failed_check_invalidates_it(
@@ -33,7 +33,7 @@ def test_lost_patch_fails_drill_and_failed_check_invalidates_it(
     (requirement,) = (
         requirement for requirement in verdict_text.list_requirements(verdict) if requirement.name == PATCHES_KEPT
     )
-    assert requirement.met is (outcome == KEPT)
+    assert requirement.met is (outcome == PASSED)
 
 
 def test_missing_patch_check_invalidates_run() -> None:

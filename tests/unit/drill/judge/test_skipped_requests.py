@@ -9,7 +9,7 @@ import pytest
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import ProbeResult, RecordEntry, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP
-from drkit.drill.verdict import INVALID, KEPT, ProbeSeries, Verdict
+from drkit.drill.verdict import INVALID, PASSED, ProbeSeries, Verdict
 from tests.unit.drill.judge.record_edits import PAGE, has_note, has_reason
 from tests.unit.drill.record_builder import LATENCY, RecordBuilder
 
@@ -35,7 +35,7 @@ def _session(verdict: Verdict) -> ProbeSeries:
 def test_skipped_requests_are_counted_and_noted() -> None:
     verdict = judge_record(_busy_session_entries())
     session = _session(verdict)
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert (session.sent, session.skipped, session.failed) == (28, 56, 0)
     assert has_note(verdict, "page (session): 56 requests skipped: session busy; requests were up to 1.5 s apart")
     assert [series.skipped for series in verdict.series if not series.session] == [0, 0]

@@ -12,8 +12,9 @@ from drkit.drill.judge.entries import WriteAttempt
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.judge.write_safety import detect_two_primaries
 from drkit.drill.record import OK, BeginEntry
+from drkit.drill.report.verdict_text import list_requirements
 from drkit.drill.resolved_scenario import ONE_PRIMARY, SQL_WRITE
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import edit_entries, edit_requests, has_reason, page_drill
 from tests.unit.drill.record_builder import NEW_SERVER, OLD_SERVER
 
@@ -66,7 +67,7 @@ def test_writes_without_server_are_ignored() -> None:
     assert not detect_two_primaries(_writes((OLD, 2), ("", 1), (OLD, 2)))
 
 
-@pytest.mark.parametrize(("number", "outcome"), [(33, KEPT), (36, EXCEEDED)])
+@pytest.mark.parametrize(("number", "outcome"), [(33, PASSED), (36, EXCEEDED)])
 def test_split_brain_violates_invariant(number: int, outcome: str) -> None:
     """The old primary may acknowledge writes until the new one has acknowledged its first."""
     drill = page_drill(0).promotion(4.0, 5.0).probe("write", SQL_WRITE, outages=[(0.0, 4.0)]).requiring(ONE_PRIMARY)
@@ -130,7 +131,7 @@ def test_split_brain_is_detected_across_probes() -> None:
     """One probe reaches the old primary through the isolated node. The other reaches the new one."""
     drill = page_drill()
     drill.promotion(3.0, 5.0)
-    for name in ("spared", "through"):
+    for name in ("unaffected", "through"):
         drill.probe(name, SQL_WRITE, window=15.0, outages=[(0.0, 5.0)])
     entries = edit_requests(
         drill.entries(),
@@ -146,3 +147,13 @@ def test_split_brain_is_detected_across_probes() -> None:
     assert verdict.outcome == EXCEEDED
     assert has_reason(verdict, "two primaries: 10.42.1.5 acknowledged row")
     assert [bool(ledger.two_primaries) for ledger in verdict.ledgers] == [True, False]
+
+
+def test_unchecked_invariant_is_not_reported_as_met() -> None:
+    with_writes = page_drill(0).probe("write", SQL_WRITE).requiring(ONE_PRIMARY).entries()
+    for entries in (
+        page_drill(0).requiring(ONE_PRIMARY).entries(),
+        edit_requests(with_writes, lambda request: replace(request, server=""), "write"),
+    ):
+        requirement = list_requirements(judge_record(entries))[-1]
+        assert (requirement.name, requirement.met) == (ONE_PRIMARY, False)

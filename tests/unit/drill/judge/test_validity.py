@@ -28,7 +28,7 @@ from drkit.drill.record import (
     SteadyStateCheck,
 )
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import (
     delay_requests,
     edit_entries,
@@ -90,7 +90,7 @@ def test_tunnel_failure_longer_than_window_invalidates_run() -> None:
     [
         (range(30, 34), range(24, 30), INVALID),  # down for 3 to 5 s
         (range(24, 28), range(28, 34), INVALID),
-        (range(30, 34), range(24, 26), KEPT),  # 1 s, known to be over
+        (range(30, 34), range(24, 26), PASSED),  # 1 s, known to be over
         (range(30, 34), range(24, 40), EXCEEDED),  # 8 s, regardless of the gap
     ],
 )
@@ -138,7 +138,7 @@ def test_failed_steady_state_check_invalidates_run() -> None:
 
 def test_any_early_failure_invalidates_run_without_steady_state_entry() -> None:
     entries = _set_initial_steady_state(page_drill().entries(), holds=None)
-    assert judge_record(entries).outcome == KEPT
+    assert judge_record(entries).outcome == PASSED
     verdict = judge_record(fail_requests(entries, 0))
     assert verdict.outcome == INVALID
     assert has_reason(verdict, "page failed 1 time before the fault, last 12 s before it")
@@ -147,7 +147,7 @@ def test_any_early_failure_invalidates_run_without_steady_state_entry() -> None:
 def test_failures_before_steady_state_period_are_only_noted() -> None:
     entries = page_drill().entries()  # steady from 1 s to 11 s
     verdict = judge_record(fail_requests(entries, 0, 1))
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert has_note(verdict, "page failed 2 times before its steady state had begun")
     assert verdict.series[0].failed == 12
     assert len(verdict.series[0].outages) == 1
@@ -165,12 +165,12 @@ def test_request_in_flight_at_injection_belongs_to_outage() -> None:
         lambda request: replace(request, outcome="failed", at=12.5) if request.number == 23 else request,
     )
     verdict = judge_record(entries)
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert verdict.series[0].outages[0].first_failure == 11.5
 
 
 def test_probe_without_window_may_fail_before_fault() -> None:
-    assert judge_record(fail_requests(page_drill(window=None).entries(), 23)).outcome == KEPT
+    assert judge_record(fail_requests(page_drill(window=None).entries(), 23)).outcome == PASSED
 
 
 def test_probe_must_start_before_fault() -> None:
@@ -208,7 +208,7 @@ def test_every_fault_must_be_confirmed() -> None:
     second = [FaultPhase(drill.fault_at + 3, 1, SENT), FaultPhase(drill.fault_at + 5, 1, REVERTED)]
     assert judge_record([*entries, *second]).reasons == ("reset of k3s-w2 was sent and never confirmed",)
     verdict = judge_record([*entries, *second, FaultPhase(drill.fault_at + 4, 1, CONFIRMED)])
-    assert (verdict.outcome, [fault.observed for fault in verdict.faults]) == (KEPT, [13.1, 16.0])
+    assert (verdict.outcome, [fault.observed for fault in verdict.faults]) == (PASSED, [13.1, 16.0])
 
 
 def test_confirmation_after_timeout_is_ignored() -> None:
@@ -237,7 +237,7 @@ def test_control_probe_slower_than_its_interval_is_noted(seconds: float, busy: b
         lambda entry: replace(entry, at=entry.due + seconds) if entry.probe == CONTROL else entry,
     )
     verdict = judge_record(entries)
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert has_note(verdict, "this machine was busy") is busy
 
 
@@ -254,7 +254,7 @@ def test_drill_can_override_control_probe() -> None:
 
 
 @pytest.mark.parametrize("probe", ["page", CONTROL])
-@pytest.mark.parametrize(("seconds", "outcome"), [(LATE_SECONDS - 0.0001, KEPT), (LATE_SECONDS, INVALID)])
+@pytest.mark.parametrize(("seconds", "outcome"), [(LATE_SECONDS - 0.0001, PASSED), (LATE_SECONDS, INVALID)])
 def test_prober_lateness_at_99th_percentile_invalidates_run(probe: str, seconds: float, outcome: str) -> None:
     verdict = judge_record(delay_requests(page_drill().entries(), seconds, probe=probe))
     assert verdict.outcome == outcome
@@ -262,18 +262,18 @@ def test_prober_lateness_at_99th_percentile_invalidates_run(probe: str, seconds:
 
 
 def test_lateness_of_probe_without_window_is_ignored() -> None:
-    assert judge_record(delay_requests(page_drill(window=None).entries(), 0.1)).outcome == KEPT
+    assert judge_record(delay_requests(page_drill(window=None).entries(), 0.1)).outcome == PASSED
 
 
 def test_one_percent_of_requests_may_be_late() -> None:
     entries = page_drill(every=0.1).entries()
     assert judge_record(delay_requests(entries, 0.05, 10, 20, 30)).notes == ()
     verdict = judge_record(delay_requests(entries, 0.3, 10, 20, 30))
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert has_note(verdict, "a request of page was 0.3 s late")
 
 
-@pytest.mark.parametrize(("seconds", "outcome"), [(2.0, KEPT), (2.1, INVALID)])
+@pytest.mark.parametrize(("seconds", "outcome"), [(2.0, PASSED), (2.1, INVALID)])
 def test_prober_stall_longer_than_window_invalidates_run(seconds: float, outcome: str) -> None:
     """The stall could hide an outage that exceeded the window."""
     verdict = judge_record(delay_requests(page_drill(0, window=2.0, every=0.1).entries(), seconds, 200))
@@ -293,7 +293,8 @@ def test_requests_in_flight_at_the_end_are_not_missing() -> None:
         page_drill().entries(), EndEntry, lambda entry: replace(entry, at=42.0)
     )  # the timeout is 1 s
     assert (
-        judge_record(edit_requests(entries, lambda request: None if request.number == 83 else request)).outcome == KEPT
+        judge_record(edit_requests(entries, lambda request: None if request.number == 83 else request)).outcome
+        == PASSED
     )
     assert has_reason(
         judge_record(edit_requests(entries, lambda request: None if request.number == 82 else request)),
@@ -301,7 +302,8 @@ def test_requests_in_flight_at_the_end_are_not_missing() -> None:
     )
     entries = edit_entries(entries, EndEntry, lambda entry: replace(entry, at=41.9))
     assert (
-        judge_record(edit_requests(entries, lambda request: None if request.number == 82 else request)).outcome == KEPT
+        judge_record(edit_requests(entries, lambda request: None if request.number == 82 else request)).outcome
+        == PASSED
     )
 
 
@@ -329,7 +331,7 @@ def test_probe_must_not_stop_before_the_others() -> None:
         "before the other probes",
     )
     assert (
-        judge_record(edit_requests(entries, lambda request: request if request.due <= 39.5 else None)).outcome == KEPT
+        judge_record(edit_requests(entries, lambda request: request if request.due <= 39.5 else None)).outcome == PASSED
     )
 
 
@@ -343,7 +345,7 @@ def test_probe_without_requests_invalidates_run(probe: str) -> None:
 def test_requests_of_unknown_probe_are_noted_and_ignored() -> None:
     (request, *_) = page_drill().requests
     verdict = judge_record([*page_drill().entries(), replace(request, probe="other", outcome="failed")])
-    assert (verdict.outcome, verdict.notes) == (KEPT, ("ignored requests of other: not part of this drill",))
+    assert (verdict.outcome, verdict.notes) == (PASSED, ("ignored requests of other: not part of this drill",))
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(21.0, False), (22.0, True)])
@@ -351,7 +353,7 @@ def test_prober_cpu_above_half_a_core_is_noted(cpu: float, expected: bool) -> No
     verdict = judge_record(
         edit_entries(page_drill().entries(), ProberUsage, lambda entry: replace(entry, cpu_seconds=cpu))
     )
-    assert verdict.outcome == KEPT
+    assert verdict.outcome == PASSED
     assert has_note(verdict, "of a core") is expected
 
 

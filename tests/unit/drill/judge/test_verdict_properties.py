@@ -13,7 +13,7 @@ from drkit.drill import record
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.unit.drill.judge.record_edits import fail_requests
 from tests.unit.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from drkit.drill.record import RecordEntry
 
 
-_SEVERITY = (KEPT, EXCEEDED, INVALID, LOST)
+_SEVERITY = (PASSED, EXCEEDED, INVALID, LOST)
 _EVENTS = (
     record.NODE_NOT_READY,
     record.NODE_TAINTED,
@@ -108,7 +108,7 @@ def test_wider_window_never_worsens_outcome(drill: RecordBuilder, seed: int, win
 @given(_TIMED_EVENTS, st.floats(0.5, 30))
 def test_drill_without_failures_passes(seen: list[tuple[int, str, str]], window: float) -> None:
     verdict = judge_record(_build_drill([], seen, window).entries())
-    assert (verdict.outcome, verdict.reasons) == (KEPT, ())
+    assert (verdict.outcome, verdict.reasons) == (PASSED, ())
     assert all(not series.outages for series in verdict.series)
 
 
@@ -155,7 +155,7 @@ def test_row_missing_on_all_instances_is_always_lost(drill: RecordBuilder, data:
 def test_reasons_match_outcome_and_requests_are_counted_once(drill: RecordBuilder, data: st.DataObject) -> None:
     entries = _damaged(drill.entries(), data.draw(st.integers(0, 3)))
     verdict = judge_record(entries)
-    assert bool(verdict.reasons) == (verdict.outcome != KEPT)
+    assert bool(verdict.reasons) == (verdict.outcome != PASSED)
     request_count = sum(isinstance(entry, ProbeResult | SkippedRequest) for entry in entries)
     assert sum(series.sent + series.skipped for series in verdict.series) == request_count
     assert all(series.failed + series.unknown <= series.sent for series in verdict.series)
@@ -166,4 +166,4 @@ def test_arbitrary_text_in_cluster_events_is_tolerated(kinds: list[str], text: s
     drill = _build_drill([(0, 8)], [], 5.0)
     details = {"node": text, "owner": text, "within": text, "uid": text, "to": text, "taint": text}
     events = [ClusterEvent(drill.fault_at + 1, kind, text, details, stamp) for kind in kinds]
-    assert judge_record([*drill.entries(), *events]).outcome == KEPT
+    assert judge_record([*drill.entries(), *events]).outcome == PASSED

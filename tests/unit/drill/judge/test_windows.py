@@ -10,14 +10,14 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.judge.outages import percentile
 from drkit.drill.record import SteadyStateCheck
 from drkit.drill.resolved_scenario import HTTP
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT
+from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import PAGE, edit_entries, fail_requests, has_note, has_reason, page_drill
 from tests.unit.drill.record_builder import typical_drill
 
 
 def test_typical_drill_passes() -> None:
     verdict = judge_record(typical_drill().entries())
-    assert (verdict.outcome, verdict.reasons, verdict.exit_code) == (KEPT, (), 0)
+    assert (verdict.outcome, verdict.reasons, verdict.exit_code) == (PASSED, (), 0)
     assert [(series.probe, series.session, series.longest) for series in verdict.series] == [
         ("page/docfast.example", False, 14.2),
         ("page/docfast.example", True, 14.2),
@@ -29,9 +29,9 @@ def test_typical_drill_passes() -> None:
 @pytest.mark.parametrize(
     ("out", "outcome", "excess", "close"),
     [
-        (14.0, KEPT, -1.0, False),
-        (14.5, KEPT, -0.5, False),
-        (15.0, KEPT, 0.0, True),
+        (14.0, PASSED, -1.0, False),
+        (14.5, PASSED, -0.5, False),
+        (15.0, PASSED, 0.0, True),
         (15.5, EXCEEDED, 0.5, False),
         (16.0, EXCEEDED, 1.0, False),
     ],
@@ -52,8 +52,8 @@ def test_exceeded_window_is_reported_with_error_margin() -> None:
 def test_window_applies_to_each_outage_separately() -> None:
     twice = page_drill(0).probe("twice", HTTP, window=4.0, outages=[(0.0, 3.0), (8.0, 3.0)])
     verdict = judge_record(twice.entries())
-    assert (verdict.outcome, len(verdict.series[1].outages)) == (KEPT, 2)
-    assert has_note(verdict, "twice kept its window each time, but was down 2 times for 6 s")
+    assert (verdict.outcome, len(verdict.series[1].outages)) == (PASSED, 2)
+    assert has_note(verdict, "twice met its window each time, but was down 2 times for 6 s")
 
 
 def test_unfinished_outage_always_exceeds_window() -> None:
@@ -65,18 +65,18 @@ def test_unfinished_outage_always_exceeds_window() -> None:
 
 
 def test_final_outage_ends_with_exactly_the_required_successes() -> None:
-    assert judge_record(fail_requests(page_drill(0).entries(), 80)).outcome == KEPT
+    assert judge_record(fail_requests(page_drill(0).entries(), 80)).outcome == PASSED
     assert judge_record(fail_requests(page_drill(0).entries(), 81)).outcome == EXCEEDED
 
 
 def test_probe_without_window_is_measured_but_not_judged() -> None:
     verdict = judge_record(page_drill(20, window=None).entries())
-    assert (verdict.outcome, verdict.series[0].beyond, verdict.series[0].longest) == (KEPT, None, 20.0)
+    assert (verdict.outcome, verdict.series[0].beyond, verdict.series[0].longest) == (PASSED, None, 20.0)
 
 
 @pytest.mark.parametrize(
     ("window", "failed", "outcome"),
-    [(0.0, False, KEPT), (0.0, True, EXCEEDED), (0.4, False, INVALID), (0.5, False, KEPT), (0.5, True, KEPT)],
+    [(0.0, False, PASSED), (0.0, True, EXCEEDED), (0.4, False, INVALID), (0.5, False, PASSED), (0.5, True, PASSED)],
 )
 def test_window_shorter_than_probe_interval_invalidates_run(window: float, failed: bool, outcome: str) -> None:
     """A window of 0 is the exception: it means that no request may fail."""
@@ -86,7 +86,7 @@ def test_window_shorter_than_probe_interval_invalidates_run(window: float, faile
     assert has_reason(verdict, "cannot be measured with a probe interval") is (outcome == INVALID)
 
 
-@pytest.mark.parametrize(("seconds", "outcome"), [(60.0, KEPT), (60.001, EXCEEDED)])
+@pytest.mark.parametrize(("seconds", "outcome"), [(60.0, PASSED), (60.001, EXCEEDED)])
 def test_cluster_must_recover_within_settle_time(seconds: float, outcome: str) -> None:
     drill = page_drill()
     healthy_at = drill.reverted_at + seconds

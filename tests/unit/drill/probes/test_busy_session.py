@@ -11,7 +11,7 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
 from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, RecordEntry, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import TCP, Probe
-from drkit.drill.verdict import EXCEEDED, KEPT
+from drkit.drill.verdict import EXCEEDED, PASSED
 from tests.unit.drill.probes.fake_servers import Target, postgresql
 from tests.unit.drill.probes.probe_runner import run_probes
 from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
@@ -116,7 +116,7 @@ def test_slow_session_is_not_an_outage(tmp_path: Path) -> None:
     _probe_slow_server(slow, path)
     verdict = judge_requests(path)
     measured = session_series(verdict)
-    assert (verdict.outcome, verdict.reasons, measured.outages) == (KEPT, (), ())
+    assert (verdict.outcome, verdict.reasons, measured.outages) == (PASSED, (), ())
     assert measured.skipped == len(skipped_requests(path)) > measured.sent
     assert any(
         f"{measured.skipped} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes

@@ -14,9 +14,9 @@ from drkit.drill.verdict import (
     DETECTION,
     EXCEEDED,
     INVALID,
-    KEPT,
     LOST,
     OTHER,
+    PASSED,
     PROMOTION,
     RECONNECTION,
     FaultTimes,
@@ -173,7 +173,7 @@ _PARTS = {
 
 
 @cache
-def kept() -> Verdict:
+def passed() -> Verdict:
     """Return a verdict with all windows met and no lost writes."""
     series = (_series(PAGE), _series(WRITE), _series(WRITE, session=True), _series(API), _series(CONTROL))
     writes = [request for session in (False, True) for request in probe_requests(WRITE, session=session)]
@@ -183,7 +183,7 @@ def kept() -> Verdict:
         TITLE,
         "docfast",
         "2026-11-22T02:45:00.000Z",
-        KEPT,
+        PASSED,
         (),
         ("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
         (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, REVERTED, "the server is off, says its provider"),),
@@ -210,7 +210,7 @@ def kept() -> Verdict:
 
 def exceeded() -> Verdict:
     """Return a verdict in which the page exceeded a window of 10 s."""
-    verdict = kept()
+    verdict = passed()
     page = replace(verdict.series[0], window=10.0, beyond=4.2)
     reasons = (f"{PAGE.name} was down for 14.2 s, more than 10 s",)
     return replace(verdict, outcome=EXCEEDED, reasons=reasons, series=(page, *verdict.series[1:]))
@@ -218,14 +218,14 @@ def exceeded() -> Verdict:
 
 def lost() -> Verdict:
     """Return a verdict with three lost writes."""
-    verdict = kept()
+    verdict = passed()
     ledger = replace(verdict.ledgers[0], lost=(120, 121, 122), missing=(("main-db-1", 3), ("main-db-2", 3)))
     return replace(verdict, outcome=LOST, reasons=("3 acknowledged writes were lost",), ledgers=(ledger,))
 
 
 def invalid() -> Verdict:
     """Return a verdict with an unconfirmed fault."""
-    verdict = kept()
+    verdict = passed()
     faults = (replace(verdict.faults[0], observed=None, message="not seen within 20 s"),)
     reasons = ("power-off of k3s-w2 could not be confirmed", "the prober was late: 41 ms at the 99th percentile")
     return replace(verdict, outcome=INVALID, reasons=reasons, faults=faults)
@@ -236,7 +236,7 @@ def nightly_verdicts() -> list[Verdict]:
     lengths = (12.1, 13.4, 11.8, 14.2, 12.9, 31.0, 12.2, 13.8, 12.4, 14.9, 12.0, 13.1, 12.7)
     verdicts = []
     for night, seconds in enumerate(lengths):
-        verdict = invalid() if night == 8 else kept()
+        verdict = invalid() if night == 8 else passed()
         series = list(verdict.series)
         for index, factor in ((0, 1.0), (1, 1.7)):
             window = 14.0 if index == 0 and night >= 9 else series[index].window or 0.0
@@ -246,7 +246,7 @@ def nightly_verdicts() -> list[Verdict]:
                 series[index], outages=(outage,), longest=outage.seconds, window=window, beyond=excess
             )
         worst = max(measured.beyond or 0.0 for measured in series[:2])
-        outcome = EXCEEDED if worst > 0 and verdict.outcome == KEPT else verdict.outcome
+        outcome = EXCEEDED if worst > 0 and verdict.outcome == PASSED else verdict.outcome
         day = f"202611{night + 10:02}T024500Z"
         run, started = f"{day}-{SCENARIO}", f"2026-11-{night + 10:02}T02:45:00.000Z"
         verdicts.append(replace(verdict, run=run, started=started, outcome=outcome, series=tuple(series)))

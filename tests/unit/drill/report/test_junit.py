@@ -13,7 +13,7 @@ from junitparser import TestCase as Case
 
 from drkit.drill import history
 from drkit.drill.report.verdict_text import SkippedScenario
-from drkit.drill.verdict import KEPT
+from drkit.drill.verdict import PASSED
 from tests.unit.drill.report import example
 from tests.unit.drill.report.test_verdict_text import EVIL
 
@@ -63,7 +63,7 @@ def _results(xml: str, kind: type[Error | Failure | Skipped]) -> list[str]:
     return [str(case.name) for case in _cases(xml) for result in case.result if isinstance(result, kind)]
 
 
-@pytest.mark.parametrize("verdict", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
+@pytest.mark.parametrize("verdict", [example.passed(), example.exceeded(), example.lost(), example.invalid()])
 def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
     root = ET.fromstring(history.render_junit([verdict, verdict], [SkippedScenario("disk-full", "refused")]))  # noqa: S314 - our own XML
     _check_schema(root)
@@ -77,7 +77,7 @@ def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
 
 
 def test_each_requirement_is_a_test_case() -> None:
-    assert [case.name for case in _cases(history.render_junit([example.kept()]))] == [
+    assert [case.name for case in _cases(history.render_junit([example.passed()]))] == [
         "the drill as a whole",
         "page/docfast.example within 15 s",
         "sql-write/main-db within 40 s",
@@ -107,7 +107,7 @@ def test_failing_verdict_fails_even_without_requirements() -> None:
     for verdict in (example.exceeded(), example.lost(), example.invalid()):
         xml = history.render_junit([replace(verdict, expect=(), hold=(), series=())])
         assert _results(xml, Failure) + _results(xml, Error)
-    assert not _results(history.render_junit([replace(example.kept(), outcome=KEPT)]), Failure)
+    assert not _results(history.render_junit([replace(example.passed(), outcome=PASSED)]), Failure)
 
 
 def test_scenario_that_did_not_run_is_an_error() -> None:

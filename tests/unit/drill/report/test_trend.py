@@ -16,7 +16,7 @@ from drkit.drill import history, record
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.report import trend, verdict_text
 from drkit.drill.report.verdict_text import SuiteResult
-from drkit.drill.verdict import INVALID, KEPT, Verdict
+from drkit.drill.verdict import INVALID, PASSED, Verdict
 from tests import html_checks
 from tests.unit.drill import record_builder
 from tests.unit.drill.report import example
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 
 def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:
-    verdict = example.kept()
+    verdict = example.passed()
     outage = replace(verdict.series[0].outages[0], seconds=seconds)
     page = replace(verdict.series[0], outages=(outage,), longest=seconds, beyond=seconds - 15)
     started = f"2026-11-22T02:45:00.{number:03}Z"
-    outcome = KEPT if valid else INVALID
+    outcome = PASSED if valid else INVALID
     return replace(verdict, run=f"run-{number}", started=started, outcome=outcome, series=(page, *verdict.series[1:]))
 
 
@@ -50,7 +50,7 @@ def test_median_and_worst_use_last_five_valid_runs(runs: list[tuple[float, bool]
 
 def test_other_scenarios_and_probes_without_window_are_excluded() -> None:
     result = trend.build_trend(
-        example.SCENARIO, [*example.nightly_verdicts(), replace(example.kept(), scenario="another")]
+        example.SCENARIO, [*example.nightly_verdicts(), replace(example.passed(), scenario="another")]
     )
     assert len(result.runs) == 13
     assert [line.probe for line in result.lines] == [
@@ -66,7 +66,7 @@ def test_text_trend_lists_runs_median_and_worst() -> None:
         " ".join(line.split())
         for line in trend.render_trend(trend.build_trend(example.SCENARIO, example.nightly_verdicts()))
     ]
-    assert lines[0].startswith("worker-with-primary-down on docfast: 13 runs: 10 kept, 2 exceeded, 1 invalid")
+    assert lines[0].startswith("worker-with-primary-down on docfast: 13 runs: 10 passed, 2 exceeded, 1 invalid")
     assert any("exceeded 31.0 ± 0.1 s exceeded 52.7 ± 0.2 s exceeded 23.8 ± 0.2 s no outage" in line for line in lines)
     assert lines[-3:-1] == ["median 13.1 s 22.3 s 23.8 s 0.0 s", "worst 14.9 s 25.3 s 23.8 s 0.0 s"]
 
@@ -83,7 +83,7 @@ def test_trend_with_stand_ins_has_disclaimer() -> None:
 
 
 def test_trend_page_is_self_contained_and_escaped() -> None:
-    verdicts = [*example.nightly_verdicts(), replace(example.kept(), run=EVIL, started=EVIL)]
+    verdicts = [*example.nightly_verdicts(), replace(example.passed(), run=EVIL, started=EVIL)]
     series = tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdicts[-1].series)
     html = trend.render_trend_page(
         trend.build_trend(example.SCENARIO, [*verdicts, replace(verdicts[-1], series=series)])
@@ -133,7 +133,7 @@ def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> No
         (tmp_path / f"{number}.verdict.json").write_text(json.dumps(verdict.as_json()), encoding="utf-8")
     (tmp_path / "cut.verdict.json").write_text('{"run": ', encoding="utf-8")
     (tmp_path / "odd.verdict.json").write_text(
-        json.dumps({**example.kept().as_json(), "outcome": "fine"}), encoding="utf-8"
+        json.dumps({**example.passed().as_json(), "outcome": "fine"}), encoding="utf-8"
     )
     verdicts, errors = history.read_verdicts(tmp_path)
     assert len(verdicts) == 13

@@ -12,7 +12,7 @@ import pytest
 from drkit.drill import record
 from drkit.drill.record import BeginEntry, ClusterEvent
 from drkit.drill.report import timeline, verdict_page
-from drkit.drill.verdict import BALANCER, DETECTION, KEPT, Verdict
+from drkit.drill.verdict import BALANCER, DETECTION, PASSED, Verdict
 from tests import html_checks
 from tests.unit.drill.report import example
 from tests.unit.drill.report.test_verdict_text import EVIL
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:
     """Return a drill that stresses the layout with long names and many faults, events and outages."""
-    verdict = example.kept()
+    verdict = example.passed()
     name = f"page/{EVIL}{'x' * 80}"
     requests = [replace(request, probe=name, message=EVIL) for request in example.probe_requests(example.PAGE)]
     first = verdict.series[0].outages[0]
@@ -60,7 +60,7 @@ def _entries_with_prediction(predicted: dict[str, Any]) -> list[RecordEntry]:
     ]
 
 
-@pytest.mark.parametrize("verdict", [example.kept(), example.exceeded(), example.lost(), example.invalid()])
+@pytest.mark.parametrize("verdict", [example.passed(), example.exceeded(), example.lost(), example.invalid()])
 def test_page_is_self_contained_and_shows_all_figures(verdict: Verdict) -> None:
     parsed = html_checks.self_contained(verdict_page.render_verdict_page(verdict, example.entries()))
     text = " ".join(" ".join(parsed.texts).split())
@@ -87,7 +87,7 @@ def test_untrusted_text_is_escaped() -> None:
 
 
 def test_verdict_is_rendered_without_record() -> None:
-    parsed = html_checks.self_contained(verdict_page.render_verdict_page(example.kept(), []))
+    parsed = html_checks.self_contained(verdict_page.render_verdict_page(example.passed(), []))
     assert "14.2 ± 0.1 s" in " ".join(parsed.texts)
 
 
@@ -103,11 +103,11 @@ def test_page_for_30000_requests_stays_below_200_kb() -> None:
         for number in range(30_000)
         for outcome in [record.FAILED if number % 97 == 0 else record.OK]
     ]
-    assert len(verdict_page.render_verdict_page(example.kept(), requests)) < 200_000
+    assert len(verdict_page.render_verdict_page(example.passed(), requests)) < 200_000
 
 
 def test_charts_have_accessible_titles() -> None:
-    verdict = example.kept()
+    verdict = example.passed()
     charts = [
         timeline.render_timeline(verdict, example.entries()),
         verdict_page.render_breakdowns(verdict_page.build_breakdowns(verdict, {})),
@@ -125,7 +125,7 @@ def test_charts_have_accessible_titles() -> None:
 
 
 def test_outcomes_differ_in_height_as_well_as_color() -> None:
-    chart = ET.fromstring(timeline.render_timeline(example.kept(), example.entries()))  # noqa: S314 - our own SVG
+    chart = ET.fromstring(timeline.render_timeline(example.passed(), example.entries()))  # noqa: S314 - our own SVG
     heights = {
         str(element.get("class")): str(element.get("d")).split("v")[1].split("h")[0]
         for element in chart.iter("path")
@@ -135,7 +135,7 @@ def test_outcomes_differ_in_height_as_well_as_color() -> None:
 
 
 def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
-    verdict, busy = example.kept(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
+    verdict, busy = example.passed(), record.SkippedRequest(1.05, example.WRITE.name, 900, 1.05, 5)
     series = [replace(series, skipped=1) if series.session else series for series in verdict.series]
     rendered = verdict_page.render_verdict_page(replace(verdict, series=tuple(series)), [*example.entries(), busy])
     assert '<i class="skipped"></i>skipped: session busy' in rendered
@@ -149,7 +149,7 @@ def test_skipped_requests_appear_in_legend_table_and_strip() -> None:
 
 def test_prediction_is_drawn_in_parts_unless_they_are_malformed() -> None:
     prediction = {"seconds": 17.0, "error": 5.0, "parts": [[DETECTION, 3.0], [BALANCER, 14.0]]}
-    verdict = example.kept()
+    verdict = example.passed()
     breakdown = verdict_page.build_breakdowns(verdict, {example.PAGE.name: prediction})[0]
     assert [(part.name, part.began, part.ended) for part in breakdown.predicted] == [
         (DETECTION, 0.0, 3.0),
@@ -201,7 +201,7 @@ return found;
 @pytest.mark.parametrize("width", [1280, 820])
 @pytest.mark.parametrize("case", ["kept", "crowded"])
 def test_layout_has_no_overlap_or_overflow_in_browser(tmp_path: Path, width: int, case: str) -> None:
-    verdict, entries = (example.kept(), example.entries()) if case == KEPT else _crowded_drill()
+    verdict, entries = (example.passed(), example.entries()) if case == PASSED else _crowded_drill()
     layout = html_checks.evaluate_in_browser(
         verdict_page.render_verdict_page(verdict, entries), MEASURE, width, tmp_path
     )

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
-from drkit.drill.verdict import EXCEEDED, INVALID, KEPT, LOST
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.unit.drill.report import example
 
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"
     ("verdict", "first"),
     [
         (
-            example.kept(),
-            f"kept: every window, closest page/docfast.example, down for 14.2 ± 0.1 s of 15 s; {_NO_LOSS}",
+            example.passed(),
+            f"passed: every window met, closest page/docfast.example, down for 14.2 ± 0.1 s of 15 s; {_NO_LOSS}",
         ),
         (
             example.exceeded(),
@@ -45,9 +45,9 @@ def test_first_line_summarizes_verdict(verdict: Verdict, first: str) -> None:
 
 
 def test_report_shows_all_figures() -> None:
-    lines = verdict_text.render_verdict(example.kept())
+    lines = verdict_text.render_verdict(example.passed())
     normalized = [" ".join(line.split()) for line in lines]
-    assert "page/docfast.example 15 s 14.2 ± 0.1 s kept by 0.8 s 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in normalized
+    assert "page/docfast.example 15 s 14.2 ± 0.1 s 0.8 s to spare 77 of 1500 17 ms 23 ms 17.0 ± 5.0 s" in normalized
     assert "control – no outage not judged 0 of 750 17 ms 23 ms –" in normalized
     assert "power-off k3s-w2 +0.0 s +0.4 s +1.2 s +65.0 s" in normalized
     assert "main-db-2 promoted 17.9 s after the fault" in normalized
@@ -60,20 +60,20 @@ def test_report_shows_all_figures() -> None:
 
 
 def test_unmet_expectation_is_reported() -> None:
-    verdict = replace(example.kept(), recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
+    verdict = replace(example.passed(), recoveries=(), outcome=EXCEEDED, reasons=("no replica was promoted.",))
     lines = verdict_text.render_verdict(verdict)
     assert lines[0] == "exceeded: no replica was promoted"
     assert "not met: promoted: not observed" in lines
 
 
 def test_unchecked_writes_are_not_reported_as_safe() -> None:
-    verdict = example.kept()
+    verdict = example.passed()
     ledger = replace(verdict.ledgers[0], unchecked=("main-db-1",))
     assert "none of" not in verdict_text.verdict_headline(replace(verdict, ledgers=(ledger,)))
 
 
 def test_control_characters_are_escaped() -> None:
-    verdict = example.kept()
+    verdict = example.passed()
     series = (replace(verdict.series[0], probe=EVIL, where=EVIL), *verdict.series[1:])
     faults = (replace(verdict.faults[0], target=EVIL, message=EVIL),)
     events = (replace(verdict.recoveries[0], subject=EVIL),)
@@ -97,21 +97,21 @@ def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
 @pytest.mark.parametrize(
     ("outcomes", "worst"),
     [
-        ((KEPT, KEPT), KEPT),
-        ((KEPT, EXCEEDED), EXCEEDED),
+        ((PASSED, PASSED), PASSED),
+        ((PASSED, EXCEEDED), EXCEEDED),
         ((INVALID, EXCEEDED), INVALID),
-        ((LOST, INVALID, KEPT), LOST),
+        ((LOST, INVALID, PASSED), LOST),
         ((), INVALID),
     ],
 )
 def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: str) -> None:
-    total = SuiteResult("nightly", tuple(replace(example.kept(), outcome=outcome) for outcome in outcomes))
+    total = SuiteResult("nightly", tuple(replace(example.passed(), outcome=outcome) for outcome in outcomes))
     assert total.outcome == worst
     assert verdict_text.render_suite(total)[0].startswith(f"{worst}: suite nightly, {len(outcomes)} drills")
 
 
 def test_scenario_that_did_not_run_invalidates_suite() -> None:
-    total = SuiteResult("nightly", (example.kept(),), (SkippedScenario("disk-full", "no verified backup"),))
+    total = SuiteResult("nightly", (example.passed(),), (SkippedScenario("disk-full", "no verified backup"),))
     assert (total.outcome, total.exit_code) == (INVALID, 22)
     assert total.as_json()["not_run"] == [{"scenario": "disk-full", "reason": "no verified backup"}]
     assert any(
@@ -121,7 +121,7 @@ def test_scenario_that_did_not_run_invalidates_suite() -> None:
 
 
 def test_summary_has_every_probe_and_the_main_cause_on_one_screen() -> None:
-    verdict = example.kept()
+    verdict = example.passed()
     lines = verdict_text.render_verdict_summary(verdict)
     assert sum(len(line) // 80 + 1 for line in lines) <= 22
     for series in verdict.series:

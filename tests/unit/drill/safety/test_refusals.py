@@ -274,12 +274,14 @@ def test_provider_fault_requires_watchdog(watchdog: str, refused: bool) -> None:
 
 
 def test_tunneled_probes_require_an_unaffected_node() -> None:
-    write, colocated = (Probe(via, SQL_WRITE, "", 0.2, 2, 10, options={"via": via}) for via in ("spared", "hit"))
+    write, colocated = (
+        Probe(via, SQL_WRITE, "", 0.2, 2, 10, options={"via": via}) for via in ("unaffected", "affected")
+    )
     page = Probe("page", HTTP, "", 0.2, 2, 10)
     planned = replace(single_fault(), probes=(write, page, colocated))
     isolation = FaultAssessment(affected_nodes=("w1",), disrupts_ssh=True)
     assert refusal_message(planned, replace(HEALTHY_LAB, nodes=("w1",)), isolation).endswith(
-        "none is left to tunnel spared through"
+        "none is left to tunnel unaffected through"
     )
     assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1", "w2")), isolation) == []
     assert refusal_names(planned, replace(HEALTHY_LAB, nodes=("w1",))) == []
