@@ -107,7 +107,8 @@ def test_abbreviated_row_list_accounts_for_every_row(rows: set[int]) -> None:
 def test_suite_outcome_is_the_worst_verdict(outcomes: tuple[str, ...], worst: str) -> None:
     total = SuiteResult("nightly", tuple(replace(example.passed(), outcome=outcome) for outcome in outcomes))
     assert total.outcome == worst
-    assert verdict_text.render_suite(total)[0].startswith(f"{worst}: suite nightly, {len(outcomes)} drills")
+    label = "passed" if worst == PASSED else worst
+    assert verdict_text.render_suite(total)[0].startswith(f"{label}: suite nightly, {len(outcomes)} drills")
 
 
 def test_scenario_that_did_not_run_invalidates_suite() -> None:
