@@ -61,7 +61,7 @@ class Scale:
     """Maximum seconds to wait for an idle machine before each run."""
     quick: bool = False
     kills: int = 20
-    """How often the primary is killed to measure the RPO. Each kill takes almost two minutes."""
+    """How often the primary is killed to measure the RPO. Each kill takes two minutes; several run at once."""
 
 
 def _choose_scale(arguments: argparse.Namespace) -> Scale:

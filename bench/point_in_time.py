@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import random
 import shutil
 import signal
 import tempfile
 import time
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest.mock import patch
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
 _NAME = "shop"
 _PHYSICAL, _RPO = "physical restore", "rpo"
+_PARALLEL_KILLS = 7
 _LAST_WRITE = "select coalesce(max(tid), 0), count(*) from public.history"
 
 
@@ -112,19 +116,29 @@ def measure_restore(testbed: Testbed, results: Results, rounds: int) -> None:
 
 def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) -> None:
     """Kill the primary and the archiver together under load. Recover from the vault, then with the spool too."""
-    for number in range(1, kills + 1):
-        with _archived_server(testbed, 1000) as (source, archive):
-            seconds = 10 if quick else random.SystemRandom().uniform(1.5, 2.5) * BATCH_SECONDS
-            times = _write_until_killed(source, seconds)
-            entry: dict[str, float] = {"round": number, "newest_acknowledged": len(times) - 1}
-            for place in ("vault", "host"):
-                _, (newest, count) = _recover(archive, _LAST_WRITE)
-                if newest != count:
-                    raise DrkitError(f"writes before the newest recovered one are missing: {count} of {newest}")
-                entry |= {f"newest_in_{place}": newest, place: round(times[-1] - times[newest], 3)}
-                WalSpool(archive, _NAME).drain()
+    testbed = replace(testbed, box=replace(testbed.box, _sshd=None))  # a child process cannot be pickled
+    # Each kill needs a process of its own, because the state directory comes from the environment.
+    with ProcessPoolExecutor(min(kills, _PARALLEL_KILLS), multiprocessing.get_context("spawn")) as pool:
+        for entry in pool.map(partial(_measure_kill, testbed, quick=quick), range(1, kills + 1)):
             print(f"  {entry}", flush=True)
             results.raw.append({"case": _RPO, **entry})
+
+
+def _measure_kill(testbed: Testbed, number: int, *, quick: bool) -> dict[str, float]:
+    if number <= _PARALLEL_KILLS:
+        time.sleep(number - 1)  # sshd limits simultaneous logins
+    with _archived_server(testbed, 1000) as (source, archive):
+        # Longer than the objective, and at any phase of a batch.
+        seconds = 10 if quick else random.SystemRandom().uniform(1.5, 2.5) * BATCH_SECONDS
+        times = _write_until_killed(source, seconds)
+        entry: dict[str, float] = {"round": number, "newest_acknowledged": len(times) - 1}
+        for place in ("vault", "host"):
+            _, (newest, count) = _recover(archive, _LAST_WRITE)
+            if newest != count:
+                raise DrkitError(f"writes before the newest recovered one are missing: {count} of {newest}")
+            entry |= {f"newest_in_{place}": newest, place: round(times[-1] - times[newest], 3)}
+            WalSpool(archive, _NAME).drain()
+    return entry
 
 
 def _write_until_killed(source: Testbed, seconds: float) -> list[float]:

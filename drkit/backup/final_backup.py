@@ -1,6 +1,7 @@
 """The read-only switch of ``drkit backup --final``.
 
-The switch is a setting of each database, so it survives a restart and a failover. Restores leave it out.
+The switch is a setting of each database, and of each role whose own setting would override that. It survives a restart
+and a failover. Restores leave it out.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import StatementFailed, quote_identifier
-from drkit.postgres.system_catalog import FINAL_SETTING
+from drkit.postgres.system_catalog import FINAL_SETTINGS, READ_ONLY
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -28,17 +29,16 @@ if TYPE_CHECKING:
     _Database = DatabaseSource | CnpgDatabaseSource
 
 
-_SETTING_NAME, _SETTING_VALUE = FINAL_SETTING.split("=")
-_FINAL_DATABASES_QUERY = f"""select datname from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid
- where s.setrole = 0 and '{FINAL_SETTING}' = any (s.setconfig)"""  # noqa: S608 - a constant
+_ADDED, _REPLACED = (setting.partition("=")[2] for setting in FINAL_SETTINGS)
+# An empty name stands for all databases or all roles.
+_SETTINGS_QUERY = f"""select * from (
+  select coalesce(datname, '') as datname, coalesce(rolname, ''), split_part(setting, '=', 2)
+    from pg_db_role_setting s left join pg_database d on d.oid = setdatabase left join pg_roles r on r.oid = setrole,
+         unnest(setconfig) as setting where split_part(setting, '=', 1) = '{READ_ONLY}') as settings"""  # noqa: S608 - a constant
+_FALSE_PREFIXES = ("f", "n", "of", "0")
 # Other roles' sessions show no backend_type without pg_read_all_stats.
 _CLIENTS_QUERY = """select pid from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()
    and usename is not null and coalesce(backend_type, 'client backend') = 'client backend'"""
-# The session's own value may come from drkit's role, and then says nothing about other clients.
-_IS_READ_ONLY = f"""select current_database(), bool_or(split_part(setting, '=', 2)::bool)
-  from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid, unnest(s.setconfig) as setting
- where datname = current_database() and s.setrole = 0
-   and split_part(setting, '=', 1) = '{_SETTING_NAME}'"""  # noqa: S608 - a constant
 # TRUNCATE, CREATE and DROP count no rows, but change the files.
 _WRITE_COUNTERS_QUERY = """select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::bigint,
  (select sum(relfilenode::bigint)::bigint from pg_class where relpersistence <> 't'),
@@ -59,10 +59,9 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         writes = {}
         for source in databases:
             with _session(source) as session:
-                ((name, is_read_only),) = session.execute(_IS_READ_ONLY)
-                if not is_read_only:
+                if statements := _switch_statements(session):
                     switched.append(source)
-                    session.execute(f"alter database {quote_identifier(name)} set {_SETTING_NAME} = '{_SETTING_VALUE}'")
+                    session.execute("; ".join(statements))
                 writes[source.name] = _disconnect_and_count(source, session)
         yield
         for source in databases:
@@ -78,6 +77,24 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         raise
 
 
+def _switch_statements(session: SqlSession) -> list[str]:
+    """Return what makes each role's default read-only. A role's setting for one database overrides all others."""
+    ((name,),) = session.execute("select current_database()")
+    rows = session.execute(f"{_SETTINGS_QUERY} where datname in ('', current_database())")
+    writable = {(database, role): value.lower().startswith(_FALSE_PREFIXES) for database, role, value in rows}
+    roles = {"", *(role for (_, role), is_writable in writable.items() if is_writable)}
+    return [
+        f"{_alter(name, role)} set {READ_ONLY} = '{_REPLACED if (name, role) in writable else _ADDED}'"
+        for role in sorted(roles)
+        if writable.get((name, role), True)
+    ]
+
+
+def _alter(database: str, role: str) -> str:
+    scope = f"database {quote_identifier(database)}"
+    return f"alter role {quote_identifier(role)} in {scope}" if role else f"alter {scope}"
+
+
 def reopen(sources: Sequence[Source]) -> list[str]:
     """Revert ``read_only``, and return the sources that were read-only."""
     reopened = []
@@ -85,7 +102,7 @@ def reopen(sources: Sequence[Source]) -> list[str]:
     for source in _databases(sources):
         try:
             with _session(source) as session:
-                if reopen_all(session, "and datname = current_database()"):
+                if reopen_all(session, "where datname = current_database()"):
                     _disconnect(source, session)
                     reopened.append(source.name)
         except DrkitError as error:
@@ -97,10 +114,12 @@ def reopen(sources: Sequence[Source]) -> list[str]:
 
 def reopen_all(session: SqlSession, condition: str = "") -> bool:
     """Remove the switch from a server's databases, and return whether any had it."""
-    names = session.execute(f"{_FINAL_DATABASES_QUERY} {condition}").fetchall()
-    for (name,) in names:
-        session.execute(f"alter database {quote_identifier(name)} reset {_SETTING_NAME}")
-    return bool(names)
+    reverts = {_ADDED: f"reset {READ_ONLY}", _REPLACED: f"set {READ_ONLY} = off"}
+    rows = session.execute(f"{_SETTINGS_QUERY} {condition}")
+    statements = [f"{_alter(name, role)} {reverts[value]}" for name, role, value in rows if name and value in reverts]
+    for statement in statements:
+        session.execute(statement)
+    return bool(statements)
 
 
 def _databases(sources: Iterable[Source]) -> list[_Database]:
@@ -123,11 +142,13 @@ def _session(source: _Database) -> Iterator[SqlSession]:
         access = PodDatabase(source.kube, source.cluster.namespace, pod, source.database)
     try:
         with closing(access.connect()) as session:
-            session.execute(f"set {_SETTING_NAME} = off")
+            session.execute(f"set {READ_ONLY} = off")
             yield session
     except StatementFailed as error:
         raise SourceFailed(
-            f"{source.name}: {error}", "the role must own the database and be a member of pg_signal_backend"
+            f"{source.name}: {error}",
+            "the role must own the database, be a member of pg_signal_backend,"
+            f" and be allowed to alter the roles that set {READ_ONLY}",
         ) from error
 
 

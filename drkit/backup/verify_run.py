@@ -221,13 +221,13 @@ class VerifyRun:
             for vault in self._selected_vaults:
                 self._log_if_intact(point, vault)
 
-    def verify_wal(self, *, deep: bool) -> None:
+    def verify_wal(self, catalog: Catalog, *, deep: bool) -> None:
         """Verify the WAL and base backups. With ``deep``, recover each server to a random time."""
-        from drkit.backup.wal_maintenance import verify_archive  # noqa: PLC0415 - slow import
+        from drkit.backup.wal_verification import verify_archive  # noqa: PLC0415 - slow import
 
         try:
             archive = WalArchive(self._config, self._vaults, self._reporter)
-            verify_archive(archive, self.findings, self._clock.now(), deep=deep)
+            verify_archive(archive, catalog, self.findings, self._clock.now(), deep=deep)
         except DrkitError as error:
             self.access_errors.append(error)
 

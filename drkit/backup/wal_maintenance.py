@@ -1,34 +1,26 @@
-"""The status, verification and retention of continuous archiving."""
+"""The status and retention of continuous archiving."""
 
 from __future__ import annotations
 
-import random
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.wal_archiver import WalSpool
-from drkit.backup.wal_recovery import recover
-from drkit.common.clock import format_timestamp, format_timestamp_ms
+from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
-from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
 from drkit.points import archive_names, wal_archive
-from drkit.postgres import fingerprints
-from drkit.postgres.database_access import PsycopgSession
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
     from datetime import datetime
 
-    from drkit.backup.verify_results import VerifyResults
-    from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
+    from drkit.points.wal_archive import WalArchive, WalListing
 
 
 MAX_LAG_SECONDS = 300
-_DAY = timedelta(days=1)
-_BLOCK = 256 * 1024
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,47 +65,6 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
         )
         statuses.append(ContinuousStatus(source=source, periods=periods, lag_seconds=lag, problem=problem))
     return tuple(statuses)
-
-
-def verify_archive(archive: WalArchive, findings: VerifyResults, now: datetime, *, deep: bool) -> None:
-    """Check signatures and continuity, read the last day's archives, and with ``deep`` recover to a time in it."""
-    listing, damage = archive.audit(now)
-    with findings.collect("signatures and continuity of the WAL") as problems:
-        problems.extend(dict.fromkeys(damage.values()))
-    for stream, records in listing.streams.items():
-        with findings.collect(f"the last day's WAL and base backups of {stream}"):
-            for record in records:
-                if records[-1].created - record.created < _DAY:
-                    _verify_checksum(archive, record)
-        windows = wal_archive.recovery_windows(records)
-        if deep and windows:
-            with findings.collect(f"point-in-time recovery of {stream}"):
-                _recover_and_read(archive, windows)
-
-
-def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
-    try:
-        with archive.open(record) as reader:
-            while reader.read(_BLOCK):
-                pass
-    except NoSuchPoint:
-        if record.merged or record.base:  # only a batch can disappear, by being merged
-            raise
-
-
-def _recover_and_read(archive: WalArchive, windows: list[RecoveryWindow]) -> None:
-    since = max(window.end for window in windows) - _DAY
-    times = {mark.time for window in windows for mark in window.marks if mark.time >= since}
-    at = random.SystemRandom().choice(list(times))
-    tables = 0
-    with recover(archive, wal_archive.windows_for(windows, at)[0], at) as recovered:
-        with recovered.scratch.dsn("template1").connect() as server:
-            databases = [name for name, is_open in server.execute(LIST_DATABASES) if is_open]
-        for database in databases:
-            with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
-                fingerprints.prepare_session(session)
-                tables += len(fingerprints.take_fingerprint(session, content=False)["tables"])
-    archive.reporter.note(f"{windows[0].record.stream}: recovered to {format_timestamp_ms(at)}, read {tables} tables")
 
 
 def plan_pruning(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -12,12 +13,13 @@ from drkit.common import process
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.points.wal_archive import PARTIAL_SUFFIX, chain_files, contiguous_files
 from drkit.postgres.replication import format_lsn, parse_lsn
+from drkit.postgres.scratch import container
 from drkit.postgres.scratch.server import FULL, INCREMENTAL, SEGMENTS, ScratchSeed, unpack_base_backup
 from drkit.postgres.scratch.start import start_scratch_server
 from drkit.postgres.sql_session import StatementFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from datetime import datetime
     from pathlib import Path
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 
 _NO_LATER_COMMIT = "recovery ended before configured recovery target was reached"
+_PARALLEL_DOWNLOADS = 2
 
 
 @dataclass(frozen=True)
@@ -58,19 +61,14 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
 
     stream, server, mark = window.record.stream, window.base.server, window.mark_for(at)
     require_architecture(stream, server)
-    config, open_ended = archive.config, at is None or at > window.end
+    open_ended = at is None or at > window.end
 
     def start(time: datetime | None) -> ScratchServer:
         settings = {**server.settings, "recovery_target_timeline": str(mark.timeline)}
         settings |= {"recovery_target_time": time.isoformat(" ")} if time else {}
         fetch = partial(_download, archive, window, mark, open_ended=open_ended)
         seed = ScratchSeed(fetch=fetch, settings=settings, superuser=server.superuser)
-        postgresql = config.postgresql
-        if server.image and "scratch_image" not in postgresql.model_dump(exclude_defaults=True):
-            postgresql = postgresql.model_copy(update={"scratch_image": server.image})
-        return stack.enter_context(
-            start_scratch_server(server.major, postgresql, config.staging, archive.reporter, seed)
-        )
+        return _start_server(archive, server, seed, stack)
 
     with ExitStack() as stack:
         with archive.reporter.task(f"recovering {stream} from its base backup and WAL"):
@@ -84,6 +82,19 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
             yield RecoveredServer(scratch, _check_end(scratch, window, at))
         except (psycopg.Error, StatementFailed) as error:
             raise VerificationFailed(f"{stream}: the recovered server failed: {process.tail(str(error))}") from error
+
+
+def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed, stack: ExitStack) -> ScratchServer:
+    """Prefer the cluster's own image, which has its extensions, locales and collation versions."""
+    config, staging, reporter = archive.config.postgresql, archive.config.staging, archive.reporter
+    if server.image and "scratch_image" not in config.model_dump(exclude_defaults=True) and container.engine_version():
+        try:
+            return stack.enter_context(
+                container.start_container_server(server.major, server.image, staging, reporter, seed)
+            )
+        except PreflightFailed as error:
+            reporter.warn(f"recovering without the cluster's image {server.image}: {error.message.splitlines()[-1]}")
+    return stack.enter_context(start_scratch_server(server.major, config, staging, reporter, seed))
 
 
 def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | None) -> datetime:
@@ -115,23 +126,30 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
     history = "".join(f"{timeline}\t{format_lsn(end)}\tfailover\n" for timeline, end in mark.history)
     (segments / f"{mark.timeline:08X}.history").write_text(history, encoding="ascii")
 
-    def fetch_segments() -> dict[str, WalRecord]:
-        records = {record.name: record for record in archive.read().streams.get(window.record.stream, [])}
-        files = chain_files(records.values(), window.record.chain)
+    def fetch_segments(records: Sequence[WalRecord]) -> None:
+        files = chain_files(records, window.record.chain)
         names = list(contiguous_files(files, first, mark))[: None if open_ended else mark.segment - first + 1]
-        for record in sorted({files[name].name for name in names}, reverse=True):
-            needed = {name for name in names if files[name].name == record}
-            _unpack_segments(archive, records[record], needed, segments, mark.segment_bytes)
-        return records
 
-    try:
-        records = fetch_segments()
-    except NoSuchPoint:  # the archiver has merged its batches in the meantime
-        records = fetch_segments()
-    backups = [records[window.base.parent], window.record] if window.base.parent else [window.record]
-    for name, record in zip((FULL, INCREMENTAL), backups, strict=False):
-        with archive.open(record) as reader:
-            unpack_base_backup(reader, directory / name)
+        def fetch(record: WalRecord) -> None:
+            if needed := {name for name in names if files[name] is record}:
+                _unpack_segments(archive, record, needed, segments, mark.segment_bytes)
+
+        with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as pool:
+            list(pool.map(fetch, reversed(records)))
+
+    def fetch_base_backups() -> None:
+        parents = [record for record in window.records if record.name == window.base.parent]
+        for name, record in zip((FULL, INCREMENTAL), (*parents, window.record), strict=False):
+            with archive.open(record) as reader:
+                unpack_base_backup(reader, directory / name)
+
+    with ThreadPoolExecutor(1) as background:
+        base_backups = background.submit(fetch_base_backups)
+        try:
+            fetch_segments(window.records)
+        except NoSuchPoint:  # the archiver has merged its batches in the meantime
+            fetch_segments(archive.read().streams.get(window.record.stream, []))
+        base_backups.result()
 
 
 def _unpack_segments(

@@ -97,7 +97,7 @@ def verify(
                 progress.warn(warning)
             verification.verify_by_restore(selected, _connect(api))
         if setup.config.continuous and not (point or from_vault):
-            verification.verify_wal(deep=deep)
+            verification.verify_wal(catalog, deep=deep)
         covered = {} if point else verification.read_due(catalog)
     now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record

@@ -85,6 +85,8 @@ class RecoveryWindow:
     marks: tuple[WalMark, ...]
     has_gap: bool
     """Whether the chain continues after missing segments."""
+    records: Sequence[WalRecord] = field(repr=False, compare=False)
+    """All records of the stream when it was listed."""
 
     @property
     def start(self) -> datetime:
@@ -138,7 +140,7 @@ def _build_window(records: Sequence[WalRecord], record: WalRecord, base: BaseBac
     timelines = {mark.timeline: mark for mark in marks}
     limits = {number: first + len(list(contiguous_files(files, first, mark))) for number, mark in timelines.items()}
     reached = tuple(takewhile(lambda mark: mark.segment < limits[mark.timeline], marks))
-    return RecoveryWindow(record, base, reached, has_gap=len(reached) < len(marks))
+    return RecoveryWindow(record, base, reached, has_gap=len(reached) < len(marks), records=records)
 
 
 def windows_for(windows: Iterable[RecoveryWindow], at: datetime | None) -> list[RecoveryWindow]:

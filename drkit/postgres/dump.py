@@ -49,6 +49,8 @@ _SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")
 
 
 LOCK_SECONDS = 10
+_EXPORT_SNAPSHOT = """select pg_export_snapshot(), clock_timestamp()::text,
+       txid_snapshot_xmin(txid_current_snapshot()), pg_is_in_recovery()"""
 _TABLES_PER_LOCK = 500
 _QUALIFIED_NAME = "format('%I.%I', n.nspname, c.relname)"
 _RELATIONS = """
@@ -86,6 +88,8 @@ class DumpFacts:
     warnings: list[str]
     clock_offset_seconds: float
     server_identity: str
+    snapshot: dict[str, Any]
+    """The ``time`` just after it, and ``xmin``, the oldest transaction that it may not see. Empty on a standby."""
 
 
 class DatabaseDump:
@@ -155,6 +159,7 @@ class DatabaseDump:
             warnings=[f"{self.access.display_name}: {warning}" for warning in warnings],
             clock_offset_seconds=server.clock_offset_seconds,
             server_identity=server.identity or self.access.address,
+            snapshot=self._snapshot,
         )
 
     def abort(self) -> None:
@@ -174,7 +179,8 @@ class DatabaseDump:
                 "resume replay (select pg_wal_replay_resume()), or back up the primary",
             )
         session.execute(f"begin isolation level repeatable read, read {'write' if self._is_privileged else 'only'}")
-        ((snapshot,),) = session.execute("select pg_catalog.pg_export_snapshot()")
+        ((snapshot, taken, xmin, is_standby),) = session.execute(_EXPORT_SNAPSHOT)
+        self._snapshot = {} if is_standby else {"time": str(taken), "xmin": int(xmin)}
         if replaced := lock_names(session, schemas=self._is_privileged):
             raise TablesBusy(f"{label}: relations were replaced as the dump started: {', '.join(replaced)}")
         if rewritten := system_catalog.list_rewritten_tables(session):

@@ -79,8 +79,9 @@ select * from (
 Properties = dict[str, Any]
 """Keys: owner, provider, collate, ctype, locale, connection_limit, comment, privileges, settings."""
 
-FINAL_SETTING = "default_transaction_read_only=tRUe"
-"""Set by ``drkit backup --final``. The spelling distinguishes it from a setting of the user, which is restored."""
+READ_ONLY = "default_transaction_read_only"
+FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
+"""The spellings that ``drkit backup --final`` uses, and the setting of the user that each has replaced."""
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
 _LIST_SETTINGS = frozenset(
     {
@@ -266,8 +267,12 @@ def read_properties(session: SqlSession) -> Properties:
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
         "privileges": None if catalog["datacl"] is None else [list(grant) for grant in privileges],
-        "settings": [[role, own] for role, values in settings if (own := sorted({*values} - {FINAL_SETTING}))],
+        "settings": [[role, own] for role, values in settings if (own := _before_final_backup(values))],
     }
+
+
+def _before_final_backup(settings: list[str]) -> list[str]:
+    return sorted({FINAL_SETTINGS.get(setting, setting) for setting in settings} - {""})
 
 
 def create_database_statement(name: str, encoding: str, original: Mapping[str, Any]) -> str:

@@ -35,7 +35,7 @@ class RestoreRequest:
         mode: ``etcd``, ``manifests``, or empty to choose automatically.
         namespaces: pairs of old and new namespace names.
         expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
-        accept_incomplete: continue even if sources are missing.
+        accept_incomplete: continue even if sources are missing, and restore dumps if the WAL cannot be recovered.
         accept_data_loss: start workloads even if their volumes have no backup.
         strict: fail if PostgreSQL refuses any object of a database. Resuming with ``accept_incomplete`` lifts it.
     """

@@ -17,10 +17,12 @@ import pytest
 
 from drkit.backup import final_backup, wal_archiver, wal_maintenance
 from drkit.backup.escrow.collect_keys import collect_key_material
+from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.sources.from_config import configured_sources
 from drkit.backup.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
 from drkit.backup.wal_recovery import recover
 from drkit.backup.wal_streams import configured_streams
+from drkit.backup.wal_verification import compare_with_dump
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, SourceFailed, VerificationFailed
@@ -34,6 +36,7 @@ from drkit.points.catalog import Catalog
 from drkit.points.wal_archive import WalArchive, recovery_windows, windows_for
 from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
+from drkit.postgres.database_access import NetworkDatabase, PsycopgSession
 from drkit.restore.databases.point_in_time import PointInTimeRecovery
 from drkit.restore.request import RestoreRequest
 from drkit.vault.borg import open_vaults
@@ -79,6 +82,13 @@ class Shop:
         """Commit a row, and return a time after it."""
         self.sql(f"insert into notes (note) values ('{note}')", *(["select pg_switch_wal()"] if switch else []))
         return datetime.now(UTC)
+
+    def dump_details(self) -> dict[str, Any]:
+        with open_dump(NetworkDatabase(self.server.dsn("shop"), None, ()), content=True) as dump:
+            while os.read(dump.fileno(), 65536):
+                pass
+            dump.finish()
+            return dump.details()
 
     def records(self) -> list[WalRecord]:
         return self.archive.read().streams["shop"]
@@ -174,6 +184,7 @@ def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop
 
 def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(shop: Shop) -> None:
     site = shop.site
+    site.run("backup")
     shop.write("last")
     site.run("backup", "--final", expect=2)
     site.run("backup", "--final", "--confirm", "shop")
@@ -181,7 +192,7 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
         shop.write("too late")
     assert "database/shop: recoverable to any second from" in site.run("points").out
     assert 'drkit_wal_healthy{cluster="shop",source="database/shop"} 1' in site.run("metrics").out
-    assert "point-in-time recovery of shop" in site.run("verify", "--deep").out
+    assert "compared 1 of 1 tables of shop" in site.run("verify", "--deep").err
     checks = {check["name"]: check["ok"] for check in site.run("check", "--json").json()["checks"]}
     assert checks["vault wal"]
     assert checks["continuous archiving of shop"]
@@ -194,6 +205,7 @@ def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(sh
     assert shop.restored() == ["last"]
     shutil.rmtree(site.path / "vault-wal")
     site.run("schedule", "archive", "--check", expect=3)
+    site.run("restore", "--to", "spare", "--at", datetime.now(UTC).isoformat(), expect=15)
     assert "no archived WAL" in site.run("restore", "--to", "spare").err
     assert shop.restored() == ["last"]
     site.run("backup", "--reopen")
@@ -244,6 +256,41 @@ def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: 
         pass
     assert final_backup.reopen(sources) == []
     assert shop.sql("show default_transaction_read_only") == "on"
+
+
+@pytest.mark.parametrize("scope", ["role postgres", "role postgres in database shop", "database shop", "role all"])
+def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Shop, scope: str) -> None:
+    shop.sql(f"alter {scope} set default_transaction_read_only = off")
+    settings, sources = "select array_agg(s::text) from pg_db_role_setting s", configured_sources(shop.archive.config)
+    before, properties = shop.sql(settings), shop.dump_details()["properties"]
+    for _ in range(2):
+        with final_backup.read_only(sources):
+            assert shop.dump_details()["properties"] == properties
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("after the final backup")
+    assert final_backup.reopen(sources) == ["database/shop"]
+    assert shop.sql(settings) == before
+
+
+def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop: Shop) -> None:
+    shop.sql(*(f"create {table} as select 1 as id" for table in ("table a", "table b", "unlogged table u")))
+    back_up_stream(shop.archive, shop.stream)
+    too_early = shop.write("first")
+    shop.write("second")
+    details = shop.dump_details()
+    shop.sql("begin", "delete from a", "savepoint s", "insert into b values (2)", "create table c ()", "commit")
+    results = {
+        too_early: (3, ["table public.notes has 1 rows, expected 2"]),
+        datetime.fromisoformat(details["snapshot"]["time"]): (3, []),
+        datetime.now(UTC): (1, []),
+    }
+    archive_now(shop.archive, shop.stream)
+    for at, expected in results.items():
+        with (
+            recover(shop.archive, recovery_windows(shop.records())[0], at) as server,
+            closing(PsycopgSession(server.scratch.dsn("shop").connect())) as session,
+        ):
+            assert compare_with_dump(session, details) == expected
 
 
 def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
@@ -337,6 +384,14 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     assert shop.archive.read().untrusted.keys() == {"shop.wal-copy", "shop.wal-forged"}
     with pytest.raises(VerificationFailed, match="checksum"):
         shop.recovered()
+    shutil.rmtree(WalSpool(shop.archive, "shop").directory)  # it has an intact copy
+    for at in (None, window.end):
+        with pytest.raises(VerificationFailed, match="nothing was changed"):
+            PointInTimeRecovery(shop.archive, RestoreRequest(at=at)).recover(Catalog())
+    accepted = PointInTimeRecovery(shop.archive, RestoreRequest(accept_incomplete=True))
+    assert accepted.recover(Catalog()) == []
+    assert "later writes are missing" in accepted.warnings[-1]
+    assert PointInTimeRecovery(shop.archive, RestoreRequest(only=("manifests",))).recover(Catalog()) == []
 
 
 def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Shop) -> None:

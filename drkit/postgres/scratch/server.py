@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"
-_RECOVERED_OPTIONS = "-c role=none -c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0"
+_RECOVERED_OPTIONS = (
+    "-c role=none -c session_preload_libraries= -c local_preload_libraries= -c statement_timeout=0"
+    " -c default_transaction_read_only=off"
+)
 _SETTINGS = {
     "listen_addresses": "",
     # The data is disposable, so durability is off.
@@ -54,6 +57,8 @@ _RECOVERY_SETTINGS = {
     "max_prepared_transactions": "200",
     "max_logical_replication_workers": "0",
     "recovery_target_action": "promote",
+    # Otherwise the first write fills a new segment with zeros.
+    "wal_init_zero": "off",
     "ident_file": "/dev/null",
     "config_file": "/dev/null",
 }
@@ -156,7 +161,7 @@ class ScratchSeed:
                 break
             elif pq.PGconn.ping(address.encode()) == pq.Ping.OK:
                 return replace(scratch, user=self.superuser)
-            process.pause(0.1)
+            process.pause(0.05)
         lines = _read_log(log, max(0, log.stat().st_size - _LOG_BYTES)).splitlines()
         reason = "\n".join(line for line in lines if "the database system is" not in line and "DETAIL" not in line)
         raise VerificationFailed(f"PostgreSQL could not recover the base backup\n{process.tail(reason)}")

@@ -46,7 +46,7 @@ _MIN_CLONE_BYTES_PER_SECOND = 5 * 1024**2
 _BLOCK_BYTES = 256 * 1024
 _DEFAULT_UID_AND_GID = 26
 _DONOR_SCRIPT = """until [ -e /controller/complete ]; do sleep 0.5; done
-cd /controller && mkdir -p run && chmod 700 data || exit
+cd /controller && mkdir -p run && chmod 700 data && touch data/postgresql.auto.conf || exit
 printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
 postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
   --hba_file=/controller/hba --autovacuum=off --max_logical_replication_workers=0 --max_prepared_transactions=200 \\
@@ -83,6 +83,7 @@ def create_or_clone(
             _start_donor(api, cluster, replacement.cluster["spec"], physical)
             replacement = cloning_replacement(cluster, replacement)
         except (SourceFailed, StatementFailed) as error:
+            _remove_donor(api, cluster)
             call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
     seconds = (
         cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
@@ -194,7 +195,8 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
         raise SourceFailed("a network policy restricts outgoing connections in its namespace")
     for secret in set(_certificate_secrets(cluster, spec).values()):
         _require_valid_certificate(api.get(SECRETS.object_path(cluster.namespace, secret)))
-    for path, manifest in zip(paths, _donor_objects(cluster, spec, physical["image"]), strict=True):
+    # The policy comes before the pod.
+    for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical["image"])[::-1], strict=True):
         api.create(path.rpartition("/")[0], manifest)
     deadline = time.monotonic() + _START_SECONDS
     while fields.text(api.get(paths[0]), "status", "phase") != "Running":

@@ -27,7 +27,7 @@ from drkit.backup.wal_recovery import recover
 from drkit.common import process, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
-from drkit.common.errors import DrkitError, NoSuchPoint
+from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
 from drkit.points import archive_names, wal_archive
 from drkit.points.descriptor import OK, Descriptor, SourceEntry, Summary
 from drkit.points.point import Point
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
     from drkit.points.catalog import Catalog
-    from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalRecord
+    from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
     from drkit.postgres.scratch.server import ScratchServer
     from drkit.restore.request import RestoreRequest
     from drkit.vault.vault import ArchiveInput, Vault
@@ -80,7 +80,7 @@ class _SelectedStream:
 
 
 class PointInTimeRecovery:
-    """The recoveries for one restore. A stream that cannot be recovered is restored from its dumps, with a warning."""
+    """The recoveries for one restore. Dumps replace a failed recovery only with ``accept_incomplete``."""
 
     def __init__(self, archive: WalArchive, request: RestoreRequest) -> None:
         self._archive, self._request = archive, request
@@ -101,21 +101,36 @@ class PointInTimeRecovery:
 
         Raises:
             NoSuchPoint: the requested time is in a gap.
+            DrkitError: the WAL cannot be read or recovered.
         """
         if self._archive.config.continuous and self._request.point == LATEST:
             self._store_local_wal()
         points = []
         for choice in self._select_streams(catalog):
+            errors: list[DrkitError] = []
             for window in choice.windows[:2]:
                 try:
                     points.append(self._recover_stream(choice, window, physical=physical))
-                    break
                 except (DrkitError, OSError) as error:
-                    hint = f" ({error.hint})" if isinstance(error, DrkitError) and error.hint else ""
-                    self.warnings.append(f"cannot recover the base backup {window.base.archive}: {error}{hint}")
+                    process.check_interrupt()
+                    errors.append(error if isinstance(error, DrkitError) else RestoreFailed(str(error)))
+                else:
+                    self.warnings += [f"{choice.stream}: an older base backup was used: {error}" for error in errors]
+                    break
             else:
-                self.warnings.append(f"{choice.stream} is restored from its dumps: later writes are missing")
+                self._fall_back(f"cannot recover {choice.stream} from its WAL", errors[0])
         return points
+
+    def _fall_back(self, what: str, error: DrkitError) -> None:
+        """Raise the error, unless the user has accepted the loss of writes."""
+        if self._request.accept_incomplete:
+            self.warnings.append(f"{what}, so an older state is restored and later writes are missing: {error.message}")
+            return
+        alternative = (
+            "to restore an older state, such as the last dumps, and lose all later writes, add --accept-incomplete"
+        )
+        hint = "; ".join(filter(None, (error.hint, alternative)))
+        raise type(error)(f"{what}; nothing was changed: {error.message}", hint) from error
 
     def earlier_points(self) -> list[Point]:
         """Return the points that interrupted restores have recovered."""
@@ -146,6 +161,11 @@ class PointInTimeRecovery:
             not only or any(matches_selector(entry, selector) for selector in only)
         )
 
+    def _may_select(self, configured: Sequence[str], catalog: Catalog) -> bool:
+        """Return whether the request concerns these sources, without reading the WAL, whose vault may be lost."""
+        known = {*configured, *self._request.only, *(item.name for point in catalog.points for item in point.sources)}
+        return any(self._is_selected(name) for name in known if any(source_matches(name, own) for own in configured))
+
     def _select_streams(self, catalog: Catalog) -> Iterator[_SelectedStream]:
         sources = [source for entry in self._archive.config.continuous for source in source_names(entry)]
         if not sources or self._request.point != LATEST:
@@ -156,29 +176,43 @@ class PointInTimeRecovery:
         try:
             listing, damage = self._archive.audit(datetime.now(UTC))
         except DrkitError as error:
-            self.warnings.append(f"cannot read the archived WAL, so writes after the dumps are missing: {error}")
+            if self._may_select(sources, catalog):
+                self._fall_back("cannot read the archived WAL", error)
             return
         self.warnings += dict.fromkeys(damage.values())
-        streams = {source: next(iter(streams_with_source(listing, source)), "") for source in sources}
-        self.warnings += [f"{source} has no archived WAL, only dumps" for source in sources if not streams[source]]
-        for stream in sorted(set(streams.values()) - {""}):
+        for stream in self._find_streams(listing, sources, catalog, required=bool(self._request.at or damage)):
             records = listing.streams[stream]
             databases = {source: name for record in records for source, name in record.databases.items()}
             selected = set(filter(self._is_selected, databases))
-            if selected and (
-                windows := self._usable_windows(stream, records, _dump_time(catalog, selected, self._request))
-            ):
+            if not selected:
+                continue
+            windows = self._usable_windows(stream, records, _dump_times(catalog, selected))
+            lost, at = [text for text in damage.values() if text.startswith(f"{stream}:")], self._request.at
+            if lost and (not windows or (at and windows[0].end < at)):
+                self._fall_back(f"cannot recover {stream} that far", NoSuchPoint(lost[0]))
+            if windows:
                 yield _SelectedStream(stream, windows, databases)
 
-    def _usable_windows(
-        self, stream: str, records: list[WalRecord], dump_time: datetime | None
-    ) -> list[RecoveryWindow]:
+    def _find_streams(self, listing: WalListing, sources: list[str], catalog: Catalog, *, required: bool) -> list[str]:
+        streams = set()
+        for source in sources:
+            if names := streams_with_source(listing, source):
+                streams.add(names[0])
+            elif required and self._may_select([source], catalog):
+                self._fall_back(f"cannot recover {source}", NoSuchPoint("it has no archived WAL"))
+            else:
+                self.warnings.append(f"{source} has no archived WAL, only dumps")
+        return sorted(streams)
+
+    def _usable_windows(self, stream: str, records: list[WalRecord], dumps: list[datetime]) -> list[RecoveryWindow]:
         at, available = self._request.at, wal_archive.recovery_windows(records)
         windows = wal_archive.windows_for(available, at)
         if not windows:
             self.warnings.append(f"{stream} has no base backup from before that time, so its dumps are restored")
             return []
-        end, newest = windows[0].end, max(mark.time for record in records for mark in record.marks)
+        dump_time = max((time for time in dumps if not at or time <= at), default=None)
+        # A later dump also shows that the server was running after the WAL had ended.
+        end, newest = windows[0].end, max([*dumps, *(mark.time for record in records for mark in record.marks)])
         message = f"{stream} cannot be recovered beyond {format_timestamp(end)}"
         if at and end < at and end < newest and not self._request.accept_incomplete:
             covered = ", ".join(f"{first} to {last}" for first, last in wal_archive.recoverable_periods(available))
@@ -251,10 +285,8 @@ class PointInTimeRecovery:
             return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
 
 
-def _dump_time(catalog: Catalog, sources: set[str], request: RestoreRequest) -> datetime | None:
-    """Return the time of the newest dump that the request could use instead."""
-    points = (point for point in catalog.points if not request.at or point.created <= request.at)
-    return next((point.created for point in points if sources & {item.name for item in point.complete_sources}), None)
+def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
+    return [point.created for point in catalog.points if sources & {item.name for item in point.complete_sources}]
 
 
 def _as_point(descriptor: Descriptor) -> Point:
