@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
 import random
 import shutil
@@ -40,7 +39,8 @@ if TYPE_CHECKING:
 
 _NAME = "shop"
 _PHYSICAL, _RPO = "physical restore", "rpo"
-_PARALLEL_KILLS = 7
+_PARALLEL_KILLS = 10
+_CONNECT_SECONDS = 180
 _LAST_WRITE = "select coalesce(max(tid), 0), count(*) from public.history"
 
 
@@ -66,7 +66,7 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         env |= {"XDG_STATE_HOME": str(directory / "state"), "XDG_CACHE_HOME": str(directory / "cache")}
         stack.enter_context(patch.dict(os.environ, env))
         stack.callback(shutil.rmtree, box.storage / directory.name, ignore_errors=True)
-        run(_drkit(source, "backup"), dict(os.environ))
+        run(["nice", *_drkit(source, "backup")], dict(os.environ))
         loaded = load_config(directory / "drkit.json")
         vaults = open_vaults(loaded)
         for vault in vaults.values():
@@ -118,7 +118,7 @@ def measure_rpo(testbed: Testbed, results: Results, kills: int, *, quick: bool) 
     """Kill the primary and the archiver together under load. Recover from the vault, then with the spool too."""
     testbed = replace(testbed, box=replace(testbed.box, _sshd=None))  # a child process cannot be pickled
     # Each kill needs a process of its own, because the state directory comes from the environment.
-    with ProcessPoolExecutor(min(kills, _PARALLEL_KILLS), multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(min(kills, _PARALLEL_KILLS), max_tasks_per_child=1) as pool:
         for entry in pool.map(partial(_measure_kill, testbed, quick=quick), range(1, kills + 1)):
             print(f"  {entry}", flush=True)
             results.raw.append({"case": _RPO, **entry})
@@ -131,6 +131,7 @@ def _measure_kill(testbed: Testbed, number: int, *, quick: bool) -> dict[str, fl
         # Longer than the objective, and at any phase of a batch.
         seconds = 10 if quick else random.SystemRandom().uniform(1.5, 2.5) * BATCH_SECONDS
         times = _write_until_killed(source, seconds)
+        os.nice(10)  # like the backup, the recoveries must not delay the archivers of other kills
         entry: dict[str, float] = {"round": number, "newest_acknowledged": len(times) - 1}
         for place in ("vault", "host"):
             _, (newest, count) = _recover(archive, _LAST_WRITE)
@@ -145,11 +146,16 @@ def _write_until_killed(source: Testbed, seconds: float) -> list[float]:
     """Return the start time, and then the time at which each write was acknowledged."""
     archiver = process.spawn(_drkit(source, "schedule", "archive"), env=os.environ, stderr=2)
     postmaster = int((source.directory / "postgres/data/postmaster.pid").read_text().split()[0])
-    times = [time.monotonic()]
     try:
         with source.postgres.dsn(_NAME).connect() as session:
+            deadline = time.monotonic() + _CONNECT_SECONDS
+            while not session.execute("select from pg_replication_slots where active").rowcount:
+                if time.monotonic() > deadline:
+                    raise DrkitError("the archiver did not connect")
+                time.sleep(0.2)
+            times = [time.monotonic()]
             while times[-1] - times[0] < seconds:
-                time.sleep(0.01)
+                time.sleep(0.02)
                 session.execute("insert into history (tid) values (%s)", [len(times)])
                 times.append(time.monotonic())
             archiver.kill()

@@ -134,7 +134,7 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
             if needed := {name for name in names if files[name] is record}:
                 _unpack_segments(archive, record, needed, segments, mark.segment_bytes)
 
-        with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as pool:
+        with _download_threads(_PARALLEL_DOWNLOADS) as pool:
             list(pool.map(fetch, reversed(records)))
 
     def fetch_base_backups() -> None:
@@ -143,13 +143,23 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
             with archive.open(record) as reader:
                 unpack_base_backup(reader, directory / name)
 
-    with ThreadPoolExecutor(1) as background:
+    with _download_threads(1) as background:
         base_backups = background.submit(fetch_base_backups)
         try:
             fetch_segments(window.records)
         except NoSuchPoint:  # the archiver has merged its batches in the meantime
             fetch_segments(archive.read().streams.get(window.record.stream, []))
         base_backups.result()
+
+
+@contextmanager
+def _download_threads(count: int) -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(count) as pool:
+        try:
+            yield pool
+        except KeyboardInterrupt:
+            process.stop_all()  # the pool waits for running downloads
+            raise
 
 
 def _unpack_segments(
