@@ -128,7 +128,7 @@ class HeldLease:
                 if error.status not in _CONCURRENT_CHANGE:
                     raise
                 self._refresh()
-                if not self.lost and self._version == version:
+                if self._version == version:  # lost, or a retry would fail in the same way
                     raise
             else:
                 return

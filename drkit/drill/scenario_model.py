@@ -424,7 +424,7 @@ class Scenario(ScenarioModel):
     """A scenario file. The scenario is named after the file, without ``.yaml``."""
 
     title: str = Field(min_length=1, max_length=100)
-    description: str = Field(default="", validation_alias=AliasChoices("description", "why"), max_length=2000)
+    description: Annotated[str, Field(validation_alias=AliasChoices("description", "why"), max_length=2000)] = ""
     """The claim that the scenario tests."""
     suite: tuple[SuiteName, ...] = ()
     """The suites that include the scenario, as in `drkit drill run --suite nightly`."""

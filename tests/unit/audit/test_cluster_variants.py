@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from drkit.audit import k3s_servers
 from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
 from drkit.audit.from_live_cluster import summarize_backups
 from drkit.audit.outage_model import unresponsive_target_time
+from drkit.audit.rules import check_rules
 from drkit.audit.settings import read_settings
 from drkit.audit.settings.timing_model import apply_overrides
 from drkit.common.config.model import Config
@@ -36,7 +38,7 @@ from tests.unit.audit.cluster_changes import (
     single_replica,
     update_servers,
 )
-from tests.unit.audit.reference_cluster import NOW, hardened, pods, service, workload
+from tests.unit.audit.reference_cluster import NOW, hardened, pods, service, snapshot, workload
 from tests.unit.audit.test_fixes import rule_findings
 from tests.unit.builders import NOON, point, source
 
@@ -286,3 +288,12 @@ def test_health_check_without_retries_takes_one_check(overrides: str) -> None:
     cluster = hardened(change_project=health_check(interval=5, timeout=2, retries=0))
     duration = unresponsive_target_time(apply_overrides(read_settings(cluster), overrides).checks[0])
     assert (duration.low, duration.high) == (2, 7)
+
+
+def test_fixes_name_the_configured_port_and_directory() -> None:
+    custom = server_args(["--https-listen-port", "7443", "--data-dir", "/srv/k3s"])
+    cluster = replace(snapshot(custom), etcd=(EtcdUsage("k3s-mgr", 2**30, 1, 2**32),))
+    fixes = str([finding.fix for result in check_rules(cluster, read_settings(cluster)) for finding in result.findings])
+    for text in ("https://10.0.0.2:7443", "/srv/k3s/server/token", "/srv/k3s/server/tls/etcd/client.key"):
+        assert text in fixes
+    assert "6443" not in fixes

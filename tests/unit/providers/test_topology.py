@@ -10,7 +10,7 @@ import pytest
 
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import SourceFailed
-from drkit.providers.hetzner.project import read_project, select_cluster_resources, selector_matches
+from drkit.providers.hetzner.project import assignee, read_project, select_cluster_resources, selector_matches
 from tests.hetzner_stub import TOKEN, serving
 
 if TYPE_CHECKING:
@@ -217,3 +217,8 @@ def test_host_facts_are_parsed_without_pod_networking() -> None:
     ) == [{"dst": "default", "gateway": "10.0.0.1", "dev": "enp7s0"}]
     host = {"processors": 2, "routes": [{"dst": "default"}, {"dst": "10.42.1.0/24"}]}
     assert inventory.without_pod_routes(host, {"10.42.1.0/24"}) == {"processors": 2, "routes": [{"dst": "default"}]}
+
+
+def test_primary_ip_of_a_load_balancer_does_not_belong_to_the_server_with_its_id() -> None:
+    address = {"assignee_id": 7, "assignee_type": "load_balancer"}
+    assert (assignee(address), assignee(address, "load_balancer")) == (None, 7)

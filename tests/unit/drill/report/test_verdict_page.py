@@ -65,7 +65,7 @@ def test_page_is_self_contained_and_shows_all_figures(verdict: Verdict) -> None:
     parsed = html_checks.self_contained(verdict_page.render_verdict_page(verdict, example.entries()))
     text = " ".join(" ".join(parsed.texts).split())
     for expected in (
-        verdict.outcome,
+        "passed" if verdict.outcome == PASSED else verdict.outcome,
         "14.2 ± 0.1 s",
         "77 of 1500",
         "17.0 ± 5.0 s",
