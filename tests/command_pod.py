@@ -46,6 +46,7 @@ class CommandPod:
         self.env = {"PATH": os.environ["PATH"], "TMPDIR": str(self.scratch), "HOME": str(directory)}
         self.cut_after: int | None = None
         self.cuts = 0
+        self.earlier_results: dict[str, Any] = {}
         self.warnings: list[str] = []
         owner = {"kind": "ReplicaSet", "name": "db-5f7", "controller": True}
         metadata = {"labels": {"app": "db", "pod-template-hash": "5f7"}, "ownerReferences": [owner], "uid": "1"}
@@ -111,7 +112,7 @@ class CommandPod:
             sources={entry.name: entry},
         )
         attempt: Any = SimpleNamespace(write=lambda **record: self.warnings.append(str(record)))
-        call = StepCall(step, attempt, is_retry=is_retry, results={}, task=RecordingReporter())
+        call = StepCall(step, attempt, is_retry=is_retry, results=self.earlier_results, task=RecordingReporter())
         steps = CommandSteps(context, cast("Any", SimpleNamespace(api=lambda _: self)))
         self.result: Any = steps.actions()[LOAD_DUMP].run(call)
         return [reason for _, reason, _ in call.unrestored]

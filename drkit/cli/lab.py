@@ -206,9 +206,10 @@ def run_rehearsal(
 
 
 def _print_rehearsal(document: dict[str, Any]) -> None:
-    print(
-        f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; fingerprints match"
-    )
+    verdict = "fingerprints match"
+    if differing := document["differing_objects"]:
+        verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"
+    print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")
     for host, site in document["sites"].items():
         print(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
     if writes := document.get("writes"):

@@ -84,11 +84,17 @@ def parse_expiry(text: str) -> str:
 def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     """Parse ``--namespace OLD=NEW`` options into pairs of RFC 1123 labels."""
     label = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+    system = {"kube-system", "kube-public", "kube-node-lease"}
     pairs = []
     for option in options:
         match = re.fullmatch(rf"({label})=({label})", option)
         if match is None or match[1] == match[2]:
             raise UsageError(f"--namespace {option}: expected OLD=NEW with two different namespace names")
+        if system & {match[1], match[2]} or match[2] == "default":
+            raise UsageError(
+                f"--namespace {option}: cannot rename a system namespace, or rename into one",
+                "use a namespace of your own, or inspect the objects: drkit restore --only manifests --into DIR",
+            )
         pairs.append((match[1], match[2]))
     for names in zip(*pairs, strict=True):
         if len(set(names)) < len(names):

@@ -50,12 +50,12 @@ class SourceStatus:
     """The backup status of one source.
 
     Attributes:
-        point: the id of the point with the newest complete backup.
+        point: the id of the point that a restore uses; see ``Point.restorable_sources``.
         age: the age of that backup in seconds, which is the current RPO.
         verified_at: the time of the last verified restore (RFC 3339, UTC).
         vault: the source's first vault; empty if it was never backed up.
         result: ``ok``, ``partial`` or ``failed`` for the latest attempt; empty if there was none.
-        size: the bytes read for the newest complete backup, of which ``added`` were new to the vault.
+        size: the bytes read for that backup, of which ``added`` were new to the vault.
         seconds: the duration of that backup, if known.
         copies: the number of points with a complete backup.
         removed: whether the source no longer exists.
@@ -141,14 +141,14 @@ def _has_group(point: Point, name: str) -> bool:
 
 def _source_status(name: str, points: Sequence[Point], now: datetime, configured: ExpectedSources) -> SourceStatus:
     attempt = next((source for point in points for source in point.sources if source.name == name), None)
-    complete = [(point, source) for point in points for source in point.complete_sources if source.name == name]
+    usable = [(point, source) for point in points for source in point.restorable_sources if source.name == name]
     entries = (source for point in points for source in point.summary.sources if source.name == name)
     vault = next((source.vault for source in entries), "")
-    if not complete:
+    if not usable:
         missing = SourceStatus(name, None, None, None, name.partition("/")[0], vault)
         return missing if attempt is None else replace(missing, result=attempt.status, error=attempt.error)
-    newest, entry = complete[0]
-    verified_at = next((at for point, _ in complete if (at := point.verification_times(RESTORED).get(name))), None)
+    newest, entry = usable[0]
+    verified_at = next((at for point, _ in usable if (at := point.verification_times(RESTORED).get(name))), None)
     return SourceStatus(
         name,
         newest.id,
@@ -159,7 +159,7 @@ def _source_status(name: str, points: Sequence[Point], now: datetime, configured
         size=entry.size,
         added=entry.added,
         seconds=_duration(entry),
-        copies=len(complete),
+        copies=sum(source.ok for _, source in usable),
         removed=selection.is_removed(name, entry.kind, points, configured),
         result=(attempt or entry).status,
         error=(attempt or entry).error,

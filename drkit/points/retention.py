@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
+_MAX_PARTIAL_EXPORTS = 5
+"""An error whose text changes with every backup must not keep every point."""
 _PERIODS = (
     ("hourly", "%Y-%m-%d %H"),
     ("daily", "%Y-%m-%d"),
@@ -63,6 +65,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     - the newest complete point and the newest verified point;
     - the last complete copy of each source, or else its last partial copy, so that weeks of failures do not cost the
       last good backup. A removed source, such as a dropped database, is protected for 180 days;
+    - the partial manifest exports that a restore of the newest objects reads;
     - the point in which a source shrank by half or more, and the last point before that loss, until the user runs
       ``drkit points accept``.
 
@@ -91,7 +94,18 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
         if new:
             covered |= new
             reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
-    return {**reasons, **protected_points(points, vault)}
+    return {**_needed_partial_exports(points, vault), **reasons, **protected_points(points, vault)}
+
+
+def _needed_partial_exports(points: Sequence[Point], vault: str) -> dict[str, str]:
+    """Keep the newest manifest export with each error, back to the last complete one: a restore combines them."""
+    by_error: dict[str, str] = {}
+    exports = ((point, source) for point in points for source in point.copies_in(vault) if source.kind == "manifests")
+    for point, source in exports:
+        if source.ok or len(by_error) == _MAX_PARTIAL_EXPORTS:
+            break
+        by_error.setdefault(source.error, point.id)
+    return dict.fromkeys(by_error.values(), "newest copy of some manifests")
 
 
 def _expired_sources(points: Sequence[Point]) -> set[str]:

@@ -48,9 +48,11 @@ def database_hosts(context: RestoreContext) -> tuple[str, ...]:
     return tuple(sorted({host for host in hosts if host and not host.startswith("/") and host not in _LOOPBACK_HOSTS}))
 
 
-def retry_command(plan: RestorePlan, source: str) -> str:
+def retry_command(plan: RestorePlan, source: str, *, from_wal: bool = False) -> str:
     """Return the command that restores one of the plan's sources into the cluster once it runs."""
     point = "".join(f" --point {planned.point}" for planned in plan.sources if planned.source == source)
+    if from_wal:  # no vault lists a point that was recovered from the WAL
+        point = f" --at {plan.request.at.isoformat()}" if plan.request.at else ""
     renames = "".join(f" --namespace {old}={new}" for old, new in plan.request.namespaces)
     return f"drkit restore --to {plan.target}{point} --only {source}{renames}"
 

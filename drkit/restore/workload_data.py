@@ -26,6 +26,7 @@ from drkit.common.config.sections import CommandSourceConfig, Server
 from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.text_format import join_truncated, printable
 from drkit.points.archive_reader import ArchiveSubset, ChecksumReader, list_volume_files, open_checked, stream_archive
+from drkit.restore.blocked_data import CONTINUE_HINT, may_omit_data, refusal_lookup
 from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import UNVERIFIED
@@ -68,6 +69,8 @@ _MAX_LISTED_FILES = 5
 
 _START_SECONDS = 600.0
 _START_POLL_SECONDS = 2.0
+_RECREATE_SECONDS = 20.0
+"""How long a StatefulSet may take to replace a refused claim from its template."""
 _MAX_LISTED_TABLES = 5
 _NETWORK_STORAGE = frozenset({"nfs", "cephfs", "glusterfs", "iscsi", "rbd", "fc", "csi"})
 
@@ -367,18 +370,19 @@ class CommandSteps:
         except SourceFailed as error:
             if error.transient:
                 raise
-            # On the first run, --accept-data-loss is about the volumes that the plan names, not about this failure.
-            is_accepted = plan.request.accept_data_loss and call.is_retry
-            if plan.mode != PARTIAL and not is_accepted:  # the clients would be resumed on an empty database
-                hint = "fix the cause and continue with --resume, or go on without it: --resume --accept-data-loss"
-                raise RestoreFailed(f"{source.name}: {error.message}", hint) from error
+            refused = isinstance(error, _PrerequisiteRefused)
+            # Unless the server cannot start at all, its clients would be resumed on an empty database.
+            if plan.mode != PARTIAL and not may_omit_data(plan.request, call, refused=refused):
+                raise RestoreFailed(f"{source.name}: {error.message}", CONTINUE_HINT) from error
+            if refused:
+                retry = f"stop its clients, restore the refused object, then: {retry}"
             call.partial(source.name, reason=error.message, retry=retry)
             return {}
 
     def _load_and_compare(self, call: StepCall, source: SourceEntry, retry: str) -> dict[str, Any]:
         api, entry, plan = self._admin_api.api(call), self._source_config(call, source), self._context.plan
         is_new = plan.mode != PARTIAL or bool(plan.request.objects)
-        pod = _start_workload(api, entry) if is_new else find_workload_pod(api, entry)
+        pod = _start_workload(api, entry, source.details["claims"], call) if is_new else find_workload_pod(api, entry)
         _require_own_storage(pod, plan)
         pod.load(
             lambda write: stream_archive(self._context.vaults[source.vault], source, write, call.task),
@@ -425,12 +429,24 @@ def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
             raise SourceFailed(f"not loaded: the pod shares its volume {volume['name']} with the original workload")
 
 
-def _start_workload(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
+class _PrerequisiteRefused(SourceFailed):
+    """The workload of a dump, or one of its claims, could not be applied."""
+
+
+def _start_workload(api: KubeClient, entry: CommandSourceConfig, claims: Iterable[str], call: StepCall) -> WorkloadPod:
     """Resume the workload ahead of its clients, and wait until it can take the dump."""
+    namespace, _, name = entry.workload.partition("/")
+    needed = {f"persistentvolumeclaims/{claim}": _claim_path((namespace, claim)) for claim in claims}
     for plural in ("deployments", "statefulsets", "daemonsets"):
-        path = f"/apis/apps/v1/namespaces/{entry.workload.replace('/', f'/{plural}/')}"
+        path = needed[f"{plural}.apps/{name}"] = f"/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"
         if (workload := get_if_exists(api, path)) and (patch := resume_patch(workload)):
             api.patch(path, patch)
+    refusal, deadline = refusal_lookup(call), time.monotonic() + _RECREATE_SECONDS
+    for label, path in needed.items():
+        while (reason := refusal(f"manifests/{namespace}/{label}")) and get_if_exists(api, path) is None:
+            if time.monotonic() > deadline:
+                raise _PrerequisiteRefused(f"{label} was refused: {reason}")
+            process.pause(_START_POLL_SECONDS)
     deadline = time.monotonic() + _START_SECONDS
     while True:
         try:

@@ -183,8 +183,12 @@ def test_unavailable_aggregated_api_is_reported_and_unserved_crd_is_not(api: Htt
     try:
         sandbox.apply([service, definition])
         until(lambda: f"{sandbox.prefix}.example.com/v1" in api.discover().failed, every=0.5)
+        registration = f"/apis/apiregistration.k8s.io/v1/apiservices/{service['metadata']['name']}"
+        until(lambda: "ServiceNotFound" in str(api.get(registration)), every=0.5)
         exported = export(api)
-        assert list(exported.details["unreadable"]) == [f"{sandbox.prefix}.example.com/v1"]
+        assert exported.details["unreadable"] == {}
+        (warning,) = exported.details["warnings"]
+        assert warning.endswith(f"kubectl delete apiservice v1.{sandbox.prefix}.example.com")
         assert not [path for path in exported.details["kinds"] if f"{sandbox.prefix}-none" in path]
         names = {obj["metadata"]["name"] for obj in exported.raw}
         assert {service["metadata"]["name"], definition["metadata"]["name"]} <= names

@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_grou
 SHOP = "/api/v1/namespaces/shop"
 VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
+PAUSED = "/apis/apps/v1/namespaces/kube-public/deployments/paused"
 INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 CUSTOM = "/apis/example.com/v1/namespaces/shop"
@@ -90,7 +91,21 @@ def add_workloads(old_cluster: Plane) -> None:
     old_cluster.api.delete(f"{SHOP}/configmaps/leaving")
 
 
+def add_unrepeated_dependents(old_cluster: Plane) -> None:
+    create(old_cluster, PAUSED.rpartition("/")[0], "paused", spec=deployment("paused"))
+    await_field(old_cluster, PAUSED, "status.replicas", 1)
+    old_cluster.api.patch(PAUSED, {"spec": {"paused": True}})
+    old_cluster.kubectl("-n", "kube-public", "create", "cronjob", "rare", "--image=a", "--schedule=0 0 29 2 *")
+    old_cluster.kubectl("-n", "kube-public", "create", "job", "manual", "--from=cronjob/rare")
+
+
 def add_addresses(old_cluster: Plane) -> None:
+    shared = [
+        {"name": name.lower(), "protocol": name, "port": port, "nodePort": 30003}
+        for port, name in enumerate(("TCP", "UDP"), 1)
+    ]
+    create(old_cluster, SERVICES, "shared", spec={"type": "NodePort", "ports": shared[:1]})
+    old_cluster.api.patch(f"{SERVICES}/shared", {"spec": {"ports": shared}})
     create(old_cluster, SERVICES, "chosen", spec={"clusterIP": "10.43.0.53", "ports": PORTS})
     fixed_addresses = {
         "clusterIP": "10.43.0.54",
@@ -181,6 +196,7 @@ def old_cluster() -> Iterator[Plane]:
         create(cluster, "/api/v1/namespaces", "shop")
         until(lambda: cluster.objects(f"{SHOP}/serviceaccounts"), every=0.2)
         add_workloads(cluster)
+        add_unrepeated_dependents(cluster)
         add_addresses(cluster)
         add_volume(cluster, "released", "photos")
         cluster.api.delete(f"{CLAIMS}/photos")
@@ -220,6 +236,8 @@ def new_cluster(old_cluster: Plane, exported: Exported) -> Iterator[Plane]:
         (f"{SHOP}/limitranges/small", "spec"),
         (f"{SHOP}/resourcequotas/small", "spec"),
         (ADMINS, "subjects"),
+        (PAUSED, "status.replicas"),
+        (f"{SERVICES}/shared", "spec"),
         (f"{SERVICES}/chosen", "spec"),
         (f"{SERVICES}/assigned", "spec"),
         (f"{SHOP}/endpoints/chosen", "subsets"),
@@ -258,9 +276,12 @@ def test_pods_of_workloads_get_default_resources(new_cluster: Plane) -> None:
 def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, new_cluster: Plane) -> None:
     with spool_objects(exported.restorable) as objects:
         apply(new_cluster.api, objects)  # as --resume does
-        comparison = verify_objects(new_cluster.api, objects, exported.details)
+        comparison = verify_objects(new_cluster.api, objects)
     assert comparison.complete
-    assert [name for kind in comparison.kinds for name in kind.omitted] == ["shop/leaving (it was being deleted)"]
+    assert [name for kind in comparison.kinds for name in kind.omitted] == [
+        "shop/leaving (it was being deleted)",
+        "kube-public/manual (a manual run of a CronJob that had not finished)",
+    ]
     assert {
         change.name: {field.path for field in change.fields} for kind in comparison.kinds for change in kind.different
     } == {

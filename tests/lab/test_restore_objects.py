@@ -79,9 +79,9 @@ def test_restored_cluster_exports_identically_and_a_second_run_is_a_no_op(
         ]
         assert different == []
         second = apply(new_cluster.api, objects)
-        comparison = verify_objects(new_cluster.api, objects, exported.details)
+        comparison = verify_objects(new_cluster.api, objects)
     assert comparison.equal
-    assert [kind for kind in comparison.kinds if kind.extra or kind.managed or kind.found != kind.expected] == []
+    assert [kind for kind in comparison.kinds if kind.managed or kind.found != kind.expected] == []
     assert sum(kind.expected for kind in comparison.kinds) == len(object_files(exported))
     assert second.applied == 0
     assert second.equal == len(object_files(exported))
@@ -151,11 +151,11 @@ def test_sample_workload_is_restored_identically(new_cluster: Plane) -> None:
     }
     with load_objects(sample) as objects:
         apply(new_cluster.api, objects)
-        assert verify_objects(new_cluster.api, objects, sample.details).equal
+        assert verify_objects(new_cluster.api, objects).equal
     assert object_files(new_cluster.export()) == object_files(sample)
 
 
-def test_verification_names_missing_changed_managed_and_extra_objects(exported: Exported, new_cluster: Plane) -> None:
+def test_verification_names_missing_changed_and_managed_objects(exported: Exported, new_cluster: Plane) -> None:
     with load_objects(exported) as objects:
         apply(new_cluster.api, objects)
         namespace = f"{PREFIX}-in"
@@ -163,16 +163,15 @@ def test_verification_names_missing_changed_managed_and_extra_objects(exported: 
         new_cluster.kubectl("patch", "-n", namespace, "secret/secret", "-p", '{"data": {"password": "b3RoZXI="}}')
         new_cluster.kubectl("create", "configmap", "-n", namespace, "more")
         new_cluster.kubectl("label", "clusterrole", "view", "more=yes")
-        comparison = verify_objects(new_cluster.api, objects, exported.details)
+        comparison = verify_objects(new_cluster.api, objects)
         by_kind = {kind.kind: kind for kind in comparison.kinds}
 
         def omit_changed_kinds(obj: Object) -> Object | None:
             return None if obj["kind"] in {"ConfigMap", "Ingress", "Secret"} else obj
 
-        filtered = verify_objects(new_cluster.api, objects, exported.details, omit_changed_kinds)
+        filtered = verify_objects(new_cluster.api, objects, omit_changed_kinds)
     assert not comparison.complete
     assert by_kind["core/configmaps"].missing == (f"{namespace}/configmap",)
-    assert by_kind["core/configmaps"].extra == (f"{namespace}/more",)
     assert by_kind["networking.k8s.io/ingresses"].missing == (f"{namespace}/ingress",)
     changes = [
         (change.name, field.path, field.after)

@@ -10,19 +10,16 @@ import hashlib
 import json
 import os
 import re
-import tempfile
 import threading
 import time
-import zlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, Self
-
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fields
+from drkit.cluster.manifests.spool import Spool, SpooledItem
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
@@ -51,11 +48,6 @@ _METRICS_GROUP: Final = "metrics.k8s.io"
 LIST_ATTEMPTS: Final = 3
 """How often to start a list whose continue token expires."""
 
-SPOOL_MEMORY_BYTES: Final = 16 * 1024 * 1024
-"""Beyond this compressed size, the spool moves to an anonymous file."""
-_COMPRESSION_LEVEL: Final = 1
-_NONCE_BYTES: Final = 12
-
 OBJECTS_DIRECTORY: Final = "objects"
 RAW_DIRECTORY: Final = "raw"
 INDEX_FILE: Final = "index.json"
@@ -75,50 +67,6 @@ class _FailedKind:
     error: str
 
 
-class Spool:
-    """A thread-safe temporary store, compressed and encrypted with a key that exists only in memory.
-
-    A list can expire on its last page, so its objects wait here before they enter the archive.
-    """
-
-    def __init__(self) -> None:
-        self._file = tempfile.SpooledTemporaryFile(max_size=SPOOL_MEMORY_BYTES)  # noqa: SIM115 - closed by __exit__
-        self._cipher = AESGCM(AESGCM.generate_key(256))
-        self._lock = threading.Lock()
-        self._end = 0
-        self._records = 0
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._file.close()
-
-    def put(self, content: bytes) -> SpooledItem:
-        """Store bytes.
-
-        Raises:
-            OSError: the temporary directory is full.
-        """
-        compressed = zlib.compress(content, _COMPRESSION_LEVEL)
-        with self._lock:
-            number, self._records = self._records, self._records + 1
-        # Each spool has its own key and each item its own number, so no nonce is reused.
-        encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
-        with self._lock:
-            self._file.seek(self._end)
-            self._file.write(encrypted)
-            record = SpooledItem(number, self._end, len(encrypted), len(content))
-            self._end += len(encrypted)
-        return record
-
-    def get(self, record: SpooledItem) -> bytes:
-        with self._lock:
-            self._file.seek(record.offset)
-            encrypted = self._file.read(record.stored_size)
-        return zlib.decompress(self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), encrypted, None))
-
-
 @dataclass
 class KindListing:
     """All objects of one kind, stored in a spool."""
@@ -135,6 +83,8 @@ class KindListing:
     """Lines of JSON."""
     storage_versions: dict[str, str] = field(default_factory=dict)
     """For a list of CRDs: the version in which each one stores its objects, if it is served."""
+    orphaned_apis: set[str] = field(default_factory=set)
+    """For a list of APIServices: the ``GROUP/VERSION`` of each one whose Service no longer exists."""
     _digest: Any = field(default_factory=hashlib.sha256)
     _seen: set[str] = field(default_factory=set)
 
@@ -164,6 +114,8 @@ class KindListing:
             lines.append(_json_line(obj))
             if self.kind.plural == "customresourcedefinitions":
                 self._record_storage_version(name, obj)
+            elif self.kind.group == "apiregistration.k8s.io" and _is_orphaned(obj):
+                self.orphaned_apis.add(f"{fields.text(obj, 'spec', 'group')}/{fields.text(obj, 'spec', 'version')}")
             if not skip_reason(obj, self.kind):
                 archive.add(*self._manifest_entry(namespace, name, obj))
                 objects += 1
@@ -376,6 +328,20 @@ def _is_metrics_group(group: str) -> bool:
     return group == _METRICS_GROUP or group.endswith(f".{_METRICS_GROUP}")
 
 
+def _is_orphaned(api_service: Object) -> bool:
+    conditions = fields.items(api_service, "status", "conditions")
+    return any(fields.text(condition, "reason") == "ServiceNotFound" for condition in conditions)
+
+
+def _find_removed_apis(complete: Sequence[KindListing]) -> set[str]:
+    """Return the APIs of removed add-ons. They have no objects, unless their APIService hides a CRD."""
+    definitions = next((listing for listing in complete if listing.kind.group == _DEFINITIONS_GROUP), None)
+    if definitions is None:
+        return set()
+    groups = {name.partition(".")[2] for name in definitions.storage_versions}
+    return {name for listing in complete for name in listing.orphaned_apis if name.partition("/")[0] not in groups}
+
+
 def build_details(
     version: str, discovery: Discovery, complete: Sequence[KindListing], failed: Sequence[_FailedKind]
 ) -> dict[str, Any]:
@@ -384,6 +350,7 @@ def build_details(
         name: reason for name, reason in discovery.failed.items() if not _is_metrics_group(name.partition("/")[0])
     }
     missing |= {f"{failure.kind.api_version}/{failure.kind.plural}": failure.error for failure in failed}
+    removed = sorted(missing.keys() & _find_removed_apis(complete))
     return {
         "format": FORMAT,
         "versions": {"kubernetes": version},
@@ -402,18 +369,13 @@ def build_details(
             }
             for listing in complete
         },
-        "unreadable": missing,
+        "unreadable": {name: reason for name, reason in missing.items() if name not in removed},
+        "warnings": [
+            f"the API {group}/{version} is skipped: its Service no longer exists; "
+            f"if you removed its add-on, run: kubectl delete apiservice {version}.{group}"
+            for group, _, version in (name.partition("/") for name in removed)
+        ],
     }
-
-
-@dataclass(frozen=True)
-class SpooledItem:
-    """The location of an item in a spool, and its original size."""
-
-    number: int
-    offset: int
-    stored_size: int
-    size: int
 
 
 def _json_line(obj: Object) -> bytes:

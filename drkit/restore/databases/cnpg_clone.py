@@ -22,7 +22,7 @@ from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
 from drkit.common import process
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import StatementFailed
 from drkit.restore.databases import cnpg_recreate
@@ -88,7 +88,12 @@ def create_or_clone(
     seconds = (
         cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
     )
-    primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
+    try:
+        primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
+    except KubeRefused:
+        if get_if_exists(api, path) is None:  # the restore may continue without this Cluster
+            _remove_donor(api, cluster)
+        raise
     _remove_donor(api, cluster)
     source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
     if source == _EXTERNAL_CLUSTER:

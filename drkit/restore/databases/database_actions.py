@@ -12,6 +12,7 @@ from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
 from drkit.points.archive_reader import read_globals
 from drkit.postgres.database_access import NetworkDatabase
+from drkit.restore.blocked_data import unless_cluster_omitted
 from drkit.restore.context import parse_cluster_name
 from drkit.restore.databases import load_and_verify, target_database
 from drkit.restore.databases.cnpg_clone import unless_cloned
@@ -225,7 +226,7 @@ class PodDatabaseSteps:
         by_name = _build_actions(self._create_roles, self._create, self._load, self._target_database)
         also_for_clones = (database_plan.ANALYZE, database_plan.VERIFY)
         return {
-            f"{POD_PREFIX}{name}": action if name in also_for_clones else unless_cloned(action)
+            f"{POD_PREFIX}{name}": unless_cluster_omitted(action if name in also_for_clones else unless_cloned(action))
             for name, action in by_name.items()
         }
 

@@ -189,7 +189,10 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
         old_records=messages.old_records(),
         finished=any(attempt.status == journal.FINISHED for attempt in attempts),
         unrestored=history.unrestored,
-        unverified=tuple(result[UNVERIFIED] for result in history.results.values() if UNVERIFIED in result),
+        unverified=(
+            *plan.skipped,
+            *(result[UNVERIFIED] for result in history.results.values() if UNVERIFIED in result),
+        ),
         differing_objects=sum(result.get(DIFFERING_OBJECTS, 0) for result in history.results.values()),
     )
 

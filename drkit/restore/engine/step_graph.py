@@ -81,6 +81,8 @@ class RestorePlan:
     mode: str = "databases"
     """One of ``etcd``, ``manifests``, ``partial`` and ``databases``."""
     request: RestoreRequest = field(default_factory=RestoreRequest, kw_only=True)
+    skipped: tuple[str, ...] = field(default=(), kw_only=True)
+    """The requested sources that no step can load. They count as unverified."""
 
     def __post_init__(self) -> None:
         validate_steps(self.steps)
@@ -110,6 +112,7 @@ def parse_plan(document: Mapping[str, Any]) -> RestorePlan:
             tuple(document["warnings"]),
             mode=document["mode"],
             request=_parse_value(RestoreRequest, document["request"]),
+            skipped=tuple(document.get("skipped", ())),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise PreflightFailed(

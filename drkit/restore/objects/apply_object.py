@@ -11,6 +11,7 @@ import hashlib
 import json
 import re
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from http import HTTPStatus
@@ -170,8 +171,10 @@ class ObjectApplier:
         except KubeRefused as error:
             if (reduced := without_refused_fields(desired, error)) != desired:
                 result = self._apply_or_replace(entry, path, reduced, live)
-                if entry.kind.kind == "Ingress":  # only a new Ingress has to agree with its class annotation
-                    self._write(path, desired)
+                # Only on creation must an Ingress agree with its class annotation, and two ports not share a node port.
+                if entry.kind.kind in {"Ingress", "Service"}:
+                    with suppress(KubeRefused):
+                        self._write(path, desired)
                 return result
             live = get_if_exists(self.api, path) if api_errors.is_immutable_error(error) else None
             if live is None:

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.manifests import apply_order, restorable
-from drkit.cluster.manifests.export import Spool, SpooledItem
 from drkit.cluster.manifests.restorable import SkipRule, is_packaged_chart
+from drkit.cluster.manifests.spool import Spool, SpooledItem
 from drkit.common.errors import NoSuchPoint, RestoreFailed, UsageError, VerificationFailed
 from drkit.restore.objects.owners import Dependent
 
@@ -163,7 +163,7 @@ def spool_objects(objects: Iterable[TypedObject], *, renamed: Collection[str] = 
 def _spool_object(kind: Resource, obj: Object, spool: Spool) -> ObjectEntry:
     namespace, name = _require_name(kind, obj)
     stored = obj
-    if kind.kind not in {"Service", "Pod"}:  # managed fields are bulky, and only ``was_chosen`` needs them
+    if kind.kind not in {"Service", "Pod"}:  # managed fields are bulky, and only ``was_set_by_client`` reads them
         stored = {**obj, "metadata": {**obj["metadata"], "managedFields": None}}
     try:
         record = spool.put(json.dumps(stored, separators=(",", ":")).encode())
@@ -191,8 +191,15 @@ class _Relations:
     def __init__(self) -> None:
         self._objects: dict[tuple[str, str, str], Object] = {}
         self._skipped: set[tuple[str, str, str]] = set()
+        self._paused: set[str] = set()
+        self._replica_set_owners: dict[ObjectEntry, set[str]] = {}
 
     def add(self, entry: ObjectEntry, obj: Object) -> None:
+        if entry.kind.kind == "Deployment" and fields.at(obj, "spec", "paused") and not entry.skipped_by:
+            self._paused.add(fields.text(obj, "metadata", "uid"))
+        if entry.kind.kind == "ReplicaSet" and fields.at(obj, "spec", "replicas"):
+            owners = fields.items(obj, "metadata", "ownerReferences")
+            self._replica_set_owners[entry] = {fields.text(owner, "uid") for owner in owners}
         if not entry.kind.group and entry.kind.kind in _RELATED_KINDS:
             key = entry.kind.kind, entry.namespace, entry.name
             self._objects[key] = obj
@@ -213,6 +220,9 @@ class _Relations:
                 namespace, name = (fields.text(obj, "spec", "claimRef", key) for key in ("namespace", "name"))
                 if ("PersistentVolumeClaim", namespace, name) in self._skipped:
                     return replace(entry, skipped_by=SkipRule.UNCLAIMED_VOLUME)
+            case "apps", "ReplicaSet" if self._paused & self._replica_set_owners.get(entry, set()):
+                # A paused Deployment scales its ReplicaSets, but never creates one.
+                return replace(entry, skipped_by="")
             case "", "Endpoints" if entry.skipped_by == SkipRule.OWNER_GENERATED:
                 # They keep the controller's label after the user has removed the Service's selector.
                 key = "Service", entry.namespace, entry.name

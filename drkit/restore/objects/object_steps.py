@@ -5,26 +5,28 @@ from __future__ import annotations
 import threading
 import time
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists
 from drkit.cluster.manifests import read_export, restorable
-from drkit.cluster.manifests.apply_order import ApplyPhase
+from drkit.cluster.manifests.apply_order import ApplyPhase, can_be_operator
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
-from drkit.common.redaction import mask
 from drkit.common.text_format import join_truncated
 from drkit.points import partial_manifests
 from drkit.points.archive_reader import open_checked
 from drkit.providers import naming
+from drkit.restore.blocked_data import REFUSED_OBJECTS, create_or_omit_cluster, refusal_lookup
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases.cnpg_clone import create_or_clone
 from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
-from drkit.restore.engine.step_graph import PendingDataDetails, PostgresDetails
+from drkit.restore.engine.step_graph import DumpDetails, PendingDataDetails, PostgresDetails
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
@@ -87,7 +89,6 @@ _OWNERS_SECONDS = 20.0
 """How long a running operator may take to generate an object that owns a restored one."""
 _POLL_SECONDS = 2.0
 _MAX_LISTED = 20
-_REFUSED_KEY = "refused_objects"
 
 _CNPG_GROUP = "postgresql.cnpg.io"
 _BLOCK_BYTES = 256 * 1024
@@ -259,23 +260,34 @@ class ObjectSteps:
             report_unreadable(call, self._backup.source)
         else:  # a partial restore has no verification step
             # Owners have had no time to generate their objects.
-            comparison = verify_objects(api, replace(objects, skipped=()), None, transform)
+            comparison = verify_objects(api, replace(objects, skipped=()), transform)
             report_comparison(call, self._context, objects, comparison, refused)
             counts[DIFFERING_OBJECTS] = comparison.differing
-        return {**counts, "cluster_managed": len(result.skipped), _REFUSED_KEY: [entry.selector for entry in refused]}
+        return {**counts, "cluster_managed": len(result.skipped), **_record_refusals(refused)}
 
     def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
         """Apply the limits, and retry refused objects now that operators and aggregated APIs run."""
-        objects = self._backup.load()
-        refused = {selector for result in call.results.values() for selector in result.get(_REFUSED_KEY, ())}
+        objects, refusal = self._backup.load(), refusal_lookup(call)
+        refused = {entry: reason for entry in objects.entries if (reason := refusal(entry.selector))}
+        withheld = {entry: reason for entry, reason in refused.items() if self._would_start_empty(api, entry)}
         entries = [
             entry
             for entry in objects.entries
-            if entry.phase is ApplyPhase.LIMITS or (refused and refused & {entry.selector, mask(entry.selector)})
+            if entry.phase is ApplyPhase.LIMITS or (entry in refused and entry not in withheld)
         ]
         if not entries:
-            return {}
-        return _try_apply(api, replace(objects, entries=entries), self._admission_filter(call), in_use=True)[1]
+            return withheld
+        _, failed = _try_apply(api, replace(objects, entries=entries), self._admission_filter(call), in_use=True)
+        return {**withheld, **failed}
+
+    def _would_start_empty(self, api: KubeApi, entry: ObjectEntry) -> bool:
+        """Return whether a refused claim or workload has missed the step that loads its data."""
+        plan, names = self._context.plan, set[str]()
+        if entry.kind.kind == "PersistentVolumeClaim":
+            names = {name for step in plan.details_of(cluster_plan.APPLY, PendingDataDetails) for name in step.volumes}
+        elif can_be_operator(entry.kind):
+            names = {dump.workload for dump in plan.details_of(cluster_plan.LOAD_DUMP, DumpDetails)}
+        return f"{entry.namespace}/{entry.name}" in names and get_if_exists(api, entry.path) is None
 
     def _admission_filter(self, call: StepCall) -> Transform:
         """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
@@ -288,8 +300,9 @@ class ObjectSteps:
 
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:
         api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details_as(PostgresDetails).cluster)
+        create = partial(create_or_clone, api, self._context, call, postgres)
         if not self._fresh:
-            return create_or_clone(api, self._context, call, postgres)
+            return create_or_omit_cluster(self._context, call, postgres, create)
         secrets = [
             secret
             for secret in self._backup.of_kinds(stale_objects.SECRETS)
@@ -299,10 +312,10 @@ class ObjectSteps:
         replacement = build_replacement(original, secrets, planned_databases(self._context, postgres), call.restore)
         for warning in replacement.warnings:
             call.warn(f"{postgres}: {warning}")
-        created = create_or_clone(api, self._context, call, postgres, replacement)
-        return {**created, _REFUSED_KEY: [entry.selector for entry in self._create_poolers(api, postgres)]}
+        created = create_or_omit_cluster(self._context, call, postgres, partial(create, replacement))
+        return {**created, **_record_refusals(self._create_poolers(api, postgres))}
 
-    def _create_poolers(self, api: KubeApi, postgres: PostgresCluster) -> Collection[ObjectEntry]:
+    def _create_poolers(self, api: KubeApi, postgres: PostgresCluster) -> Mapping[ObjectEntry, str]:
         """Create a Cluster's Poolers, suspended, and return those that were refused."""
         objects = self._backup.load()
         poolers = [
@@ -311,7 +324,7 @@ class ObjectSteps:
             if (entry.kind.group, entry.kind.kind, entry.namespace) == (_CNPG_GROUP, "Pooler", postgres.namespace)
             and fields.text(objects.load(entry), "spec", "cluster", "name") == postgres.name
         ]
-        return _try_apply(api, replace(objects, entries=poolers), suspend, in_use=True)[1] if poolers else ()
+        return _try_apply(api, replace(objects, entries=poolers), suspend, in_use=True)[1] if poolers else {}
 
     def _dependents(self, *, cnpg_owned: bool) -> list[owners.Dependent]:
         return [
@@ -358,7 +371,7 @@ class ObjectSteps:
         report_comparison(call, self._context, objects, comparison, refused)
         counts = {result.kind: result.found for result in comparison.kinds if result.expected}
         return {
-            "equal": comparison.equal,
+            "equal": comparison.equal and not refused,
             "nodes": names,
             "objects": counts,
             "operators": operators,
@@ -382,7 +395,7 @@ class ObjectSteps:
         """Compare until only refused objects are missing, or the time is up."""
         deadline = time.monotonic() + _COMPLETE_SECONDS
         while True:
-            comparison = verify_objects(api, objects, None, transform)
+            comparison = verify_objects(api, objects, transform)
             missing = find_missing(objects, comparison)
             if time.monotonic() > deadline or all(entry in refused for entry in missing):
                 return comparison
@@ -429,6 +442,10 @@ def _try_apply(
         return apply(api, objects, transform, in_use=in_use, defer_limits=defer_limits), {}
     except ObjectsRefused as error:
         return error.summary, error.refused
+
+
+def _record_refusals(refused: Mapping[ObjectEntry, str]) -> dict[str, Any]:
+    return {REFUSED_OBJECTS: [[entry.selector, reason or "no reason given"] for entry, reason in refused.items()]}
 
 
 def _restore_owners(api: KubeApi, dependents: Sequence[owners.Dependent], call: StepCall) -> None:

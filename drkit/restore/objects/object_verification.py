@@ -12,17 +12,17 @@ import shlex
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests import export, object_diff, read_export
+from drkit.cluster.kube.api import DRKIT_LABELS, get_if_exists
+from drkit.cluster.manifests import export, object_diff
 from drkit.cluster.manifests.export import kind_directory
 from drkit.cluster.manifests.restorable import (
     SKIPPED_KINDS,
     SkipRule,
     is_account_token,
     is_status_rebuilt,
-    skip_reason,
     stores_on_nodes,
     was_set_by_client,
 )
@@ -32,6 +32,7 @@ from drkit.points.partial_manifests import unreadable_kinds
 from drkit.restore.objects import readiness
 from drkit.restore.objects.apply_object import has_controller_status, with_type_meta
 from drkit.restore.objects.object_selection import MANIFESTS_SOURCE, managed_reason
+from drkit.restore.objects.suspend_workloads import is_finished
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ _SHORT_LIVED_KINDS: Final = frozenset(
 
 
 REQUESTED: Final = "requested"
+EXPIRED: Final = "expired"
 CLUSTER_MANAGED: Final = "cluster-managed"
 
 
@@ -83,7 +85,6 @@ class KindVerification:
     missing: tuple[str, ...] = ()
     different: tuple[ObjectChange, ...] = ()
     managed: tuple[str, ...] = ()
-    extra: tuple[str, ...] = ()
     omitted: tuple[str, ...] = ()
     explained: Mapping[str, int] = field(default_factory=dict)
 
@@ -113,25 +114,23 @@ class ObjectVerification:
 def verify_objects(
     api: KubeApi,
     expected: SpooledObjects,
-    details: Mapping[str, Any] | None = None,
     transform: Transform = lambda obj: obj,
 ) -> ObjectVerification:
     """Compare the cluster with the raw objects. Those of a kind that cannot be listed count as missing.
 
     Args:
-        details: the descriptor's details. If given, extra objects are listed too.
         transform: returns an object's expected state after workloads are resumed, or ``None`` if it was excluded.
 
     Raises:
         KubeUnreachable, KubeRefused: the cluster cannot be read.
     """
-    entries: dict[Resource, list[ObjectEntry]] = {
-        kind: [] for kind in (read_export.exported_kinds(details).values() if details else ())
-    }
+    entries: dict[Resource, list[ObjectEntry]] = {}
     for entry in (*expected.entries, *expected.skipped):
         entries.setdefault(entry.kind, []).append(entry)
     served = {(resource.group, resource.plural): resource for resource in api.discover().resources}
-    comparison = ObjectComparison(expected, transform, readiness.read_k3s_components(api), with_extra=bool(details))
+    comparison = ObjectComparison(
+        expected, transform, readiness.read_k3s_components(api), _find_expired_jobs(api, expected)
+    )
     results = []
     for kind in sorted(entries, key=lambda kind: (kind.group, kind.plural)):
         key = kind.group, kind.plural
@@ -144,7 +143,19 @@ def verify_objects(
                 break
         else:
             results.append(comparison.compare(kind, entries[kind], ()))
-    return ObjectVerification(tuple(result for result in results if result != KindVerification(result.kind, 0)))
+    return ObjectVerification(tuple(results))
+
+
+def _find_expired_jobs(api: KubeApi, objects: SpooledObjects) -> set[str]:
+    uids = set()
+    for entry in (*objects.entries, *objects.skipped):
+        if (entry.kind.group, entry.kind.kind) == ("batch", "Job"):
+            job = objects.load_raw(entry)
+            expires = "ttlSecondsAfterFinished" in fields.mapping(job, "spec") and not fields.at(job, "spec", "suspend")
+            with suppress(KubeRefused, ValueError):  # the Job then counts as missing
+                if expires and get_if_exists(api, entry.path) is None:
+                    uids.add(fields.text(job, "metadata", "uid"))
+    return uids - {""}
 
 
 @dataclass
@@ -159,24 +170,22 @@ class _Findings:
 
 
 class ObjectComparison:
-    """Compares spooled objects with live ones. ``with_extra`` also lists objects that are not in the backup."""
+    """Compares spooled objects with live ones. ``expired`` has the old UIDs of Jobs that their TTL removed."""
 
     def __init__(
-        self, objects: SpooledObjects, transform: Transform, components: K3sComponents, *, with_extra: bool
+        self, objects: SpooledObjects, transform: Transform, components: K3sComponents, expired: Collection[str] = ()
     ) -> None:
-        self._objects, self._transform, self._components, self._with_extra = objects, transform, components, with_extra
+        self._objects, self._transform, self._components, self._expired = objects, transform, components, expired
         self._lost_volumes = {entry.name for entry in objects.skipped if entry.skipped_by == SkipRule.LOST_VOLUME}
 
     def compare(self, kind: Resource, entries: Sequence[ObjectEntry], live: Iterable[Object]) -> KindVerification:
         """Compare all entries of one kind, skipped ones included, with the items that the API lists."""
         remaining = {(entry.namespace, entry.name): entry for entry in entries}
-        findings, extra = _Findings(), []
+        findings = _Findings()
         for item in live:
             obj, key = with_type_meta(item, kind), (fields.namespace(item), fields.name(item))
             if key in remaining:
                 self._check(remaining.pop(key), obj, findings)
-            elif self._with_extra and not skip_reason(obj, kind):
-                extra.append(qualified_name(*key))
         for entry in remaining.values():
             self._check(entry, None, findings)
         return KindVerification(
@@ -187,7 +196,6 @@ class ObjectComparison:
             missing=tuple(findings.missing),
             different=tuple(findings.different),
             managed=tuple(findings.managed),
-            extra=tuple(extra),
             omitted=tuple(findings.omitted),
             explained=dict(findings.explained),
         )
@@ -205,6 +213,9 @@ class ObjectComparison:
             findings.excluded += 1
             findings.explained[REQUESTED] += 1
             return
+        if live is None and self._has_expired(entry):
+            findings.explained[EXPIRED] += 1
+            return
         change = None
         if live is not None:
             findings.found += 1
@@ -221,6 +232,12 @@ class ObjectComparison:
         else:
             findings.different.append(change)
 
+    def _has_expired(self, entry: ObjectEntry) -> bool:
+        """Return whether the object is an expired Job, or was garbage-collected with one."""
+        metadata = self._objects.load_raw(entry)["metadata"]
+        owners = [fields.text(owner, "uid") in self._expired for owner in fields.items(metadata, "ownerReferences")]
+        return fields.text(metadata, "uid") in self._expired or (bool(owners) and all(owners))
+
     def _describe_omission(self, entry: ObjectEntry) -> str:
         """Return what the user needs to know about a skipped object that the cluster does not have, if anything."""
         match entry.skipped_by:
@@ -228,6 +245,8 @@ class ObjectComparison:
                 return "it was being deleted"
             case SkipRule.OWNER_GENERATED if entry.kind.kind not in _SHORT_LIVED_KINDS:
                 return "its owner has not recreated it"
+            case SkipRule.OWNER_GENERATED if entry.kind.kind == "Job" and _is_manual_run(self._objects.load_raw(entry)):
+                return "a manual run of a CronJob that had not finished"
             case SkipRule.LOST_VOLUME | SkipRule.UNCLAIMED_VOLUME:
                 handle = fields.text(self._objects.load_raw(entry), "spec", "csi", "volumeHandle")
                 if handle or entry.skipped_by == SkipRule.UNCLAIMED_VOLUME:
@@ -255,6 +274,12 @@ class ObjectComparison:
         return object_diff.ObjectChange(
             export.kind_directory(kind), entry.namespace, entry.name, object_diff.CHANGED, unexplained
         )
+
+
+def _is_manual_run(job: Object) -> bool:
+    is_manual = fields.text(job, "metadata", "annotations", "cronjob.kubernetes.io/instantiate") == "manual"
+    is_backup = DRKIT_LABELS.items() <= fields.labels(fields.mapping(job, "spec", "template")).items()
+    return is_manual and not is_finished(job) and not is_backup
 
 
 def _changed_fields(kind: Resource, old: Object, new: Object) -> tuple[FieldChange, ...]:

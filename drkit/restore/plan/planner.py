@@ -242,6 +242,7 @@ class RestorePlanner:
                 warnings,
                 resolved.spec.mode,
                 request=request,
+                skipped=resolved.skipped,
             )
         except ValueError as error:
             # An external database of the target may have the same name as a CloudNativePG database.

@@ -266,6 +266,7 @@ class VolumePlan:
     Attributes:
         reused: the old volumes that stay bound to their claims, by claim.
         replaced: the names of the PersistentVolumes whose claims get new volumes. The old storage is left alone.
+        skipped: the requested sources that cannot be loaded.
         empty: the claims in use that have neither a backup nor their old volume.
     """
 
@@ -273,6 +274,7 @@ class VolumePlan:
     dumps: list[DumpSpec] = field(default_factory=list)
     reused: dict[str, NetworkVolume] = field(default_factory=dict)
     replaced: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
     empty: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -320,6 +322,10 @@ class VolumePlanner:
                 self._plan.reused[volume.claim] = volume
             else:
                 self._plan.replaced.append(volume.name)
+
+    def _skip(self, source: SourceEntry, reason: str) -> None:
+        self._plan.skipped.append(source.name)
+        self._warn(f"{source.name} is skipped: {reason}")
 
     def _rename(self, name: str) -> str:
         namespace, _, rest = name.partition("/")
@@ -379,7 +385,7 @@ class VolumePlanner:
         if old and reused and old.driver == HETZNER_DRIVER:
             self._warn(f"{source.name} is not loaded: Hetzner volume {old.handle} has newer data; {_USE_BACKUP_HINT}")
         elif old and self._has_no_replacement(claim):
-            self._warn(f"{source.name} is skipped: nothing provisions a replacement for the static volume {old.name}")
+            self._skip(source, f"nothing provisions a replacement for the static volume {old.name}")
             self._plan.empty.append(claim)
         else:
             archive, node = ArchiveSpec(source.name, source.size), str(source.details.get("node", ""))
@@ -400,10 +406,10 @@ class VolumePlanner:
                 self._warn(f"the volume {claim} will be empty, because {source.name} is not loaded")
                 self._plan.empty.append(claim)
         elif static := [claim for claim in claims if self._has_no_replacement(claim)]:
-            self._warn(f"{source.name} is skipped: nothing provisions a replacement for the volume of {static[0]}")
+            self._skip(source, f"nothing provisions a replacement for the volume of {static[0]}")
             self._plan.empty += static
         elif self._request.expires and not preset.name:
-            self._warn(f"{source.name} is skipped: in a rehearsal, its restore command could write to a live system")
+            self._skip(source, "in a rehearsal, its restore command could write to a live system")
         else:
             self._plan.dumps.append(
                 DumpSpec(

@@ -47,11 +47,12 @@ _CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
 
 @dataclass(frozen=True)
 class ResolvedRebuild:
-    """A rebuild specification, the names of the sources that it reads, and warnings for the user."""
+    """A rebuild specification, the names of the sources that it reads or has to skip, and warnings for the user."""
 
     spec: RebuildSpec
     sources: tuple[str, ...]
     warnings: tuple[str, ...]
+    skipped: tuple[str, ...]
 
 
 def resolve_rebuild(
@@ -126,7 +127,9 @@ class _Resolver:
             health=takes_traffic and bool(self._config.health),
             patches=is_full and bool(self._config.patches),
         )
-        return ResolvedRebuild(spec, tuple(dict.fromkeys(self._used_sources)), tuple(self._warnings))
+        return ResolvedRebuild(
+            spec, tuple(dict.fromkeys(self._used_sources)), tuple(self._warnings), tuple(volume_plan.skipped)
+        )
 
     def _check_rehearsal(self) -> None:
         """Check that a rehearsal cannot interfere with the live cluster."""

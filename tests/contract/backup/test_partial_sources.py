@@ -10,10 +10,12 @@ import pytest
 from drkit.backup.verify_run import VerifyRun
 from drkit.cluster.manifests import read_export
 from drkit.common.clock import SystemClock
+from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.archive_reader import ChecksumReader
 from drkit.points.descriptor import PARTIAL
+from drkit.points.recoverability import assess_recoverability
 from drkit.points.retention import points_to_keep
 from drkit.points.selection import select_newest, select_point
 from drkit.points.signing import load_verifier
@@ -74,6 +76,10 @@ def test_each_kind_comes_from_the_newest_backup_that_could_read_it(site: Cluster
     site.api.stale["example.com/v1"] = "no endpoints"
     back_up("third")
     vaults, catalog = {"cluster": site.vault}, site.points()
+    assert len(points_to_keep(catalog.points, RetentionPolicy(daily=1, weekly=0), "cluster")) == 3
+    status = assess_recoverability(site.config, catalog, SystemClock().now(), None)
+    (manifests,) = (source for source in status.sources if source.source == "manifests")
+    assert (manifests.point, manifests.result, manifests.copies) == (catalog.points[0].id, PARTIAL, 1)
     selection = select_newest(catalog.points)
     assert "v1/secrets" in selection.warnings[0]
     planner = RestorePlanner(site.config, vaults, load_verifier(site.config), catalog, SystemClock().now())
@@ -105,3 +111,27 @@ def test_partial_archive_is_retained_and_verified(site: ClusterSite) -> None:
     assert [item.subject for item in verify.findings.items] == [f"point {first.id}", "manifests"]
     site.vault.delete([first.sources[0].archive])
     assert site.points().find(first.id).missing_sources == ("manifests",)
+
+
+@pytest.mark.parametrize(
+    ("reason", "crd", "complete"),
+    [
+        ("ServiceNotFound", "a.other.com", True),
+        ("ServiceNotFound", "a.example.com", False),
+        ("MissingEndpoints", "a.other.com", False),
+    ],
+)
+def test_only_the_api_of_a_removed_add_on_leaves_the_point_complete(
+    site: ClusterSite, reason: str, crd: str, *, complete: bool
+) -> None:
+    services = resource("apiservices", "APIService", "apiregistration.k8s.io", namespaced=False)
+    crds = resource("customresourcedefinitions", "CustomResourceDefinition", "apiextensions.k8s.io", namespaced=False)
+    site.api.resources += [services, crds]
+    spec, status = {"group": "example.com", "version": "v1"}, {"conditions": [{"type": "Available", "reason": reason}]}
+    site.api.add(services, {"metadata": {"name": "v1.example.com"}, "spec": spec, "status": status})
+    versions = [{"name": "v1", "served": True, "storage": True}]
+    site.api.add(crds, {"metadata": {"name": crd}, "spec": {"versions": versions}})
+    site.api.stale["example.com/v1"] = "service unavailable"
+    sealed = site.backup()
+    assert sealed.complete == complete
+    assert ("kubectl delete apiservice v1.example.com" in str(sealed.sources[0].details["warnings"])) == complete

@@ -56,6 +56,18 @@ def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str,
         pod.back_up(commands={"backup": ["sh", "-c", script], "restore": ["cat"]})
 
 
+@pytest.mark.parametrize("name", ["persistentvolumeclaims/data", "deployments.apps/db"])
+def test_refused_claim_or_workload_does_not_stop_the_restore(
+    pod: CommandPod, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("drkit.restore.workload_data._RECREATE_SECONDS", -1.0)
+    entry = pod.back_up(commands={"backup": ["echo"], "restore": ["cat"]})
+    pod.earlier_results = {"objects apply": {"refused_objects": [[f"manifests/shop/{name}", "denied"]]}}
+    assert pod.restore(entry, MANIFESTS) == [f"{name} was refused: denied"]
+    with pytest.raises(RestoreFailed, match="denied"):
+        pod.restore(entry, MANIFESTS, switch_off=True)
+
+
 def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandPod) -> None:
     entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo refused >&2; false"]})
     for is_retry in (False, True):

@@ -12,9 +12,11 @@ import pytest
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
+from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
 from drkit.restore.databases.cnpg_recreate import remove_old_cluster
-from drkit.restore.engine.step_graph import RestorePlan
+from drkit.restore.databases.database_actions import PodDatabaseSteps
+from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.request import RestoreRequest
 from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
@@ -71,12 +73,16 @@ def metadata_of(api: MemoryApi, kind: Resource) -> Object:
 
 
 @contextmanager
-def restoring(site: ClusterSite, mode: str = "manifests", **options: Any) -> Iterator[ActionRunner]:
+def restoring(
+    site: ClusterSite, mode: str = "manifests", steps: tuple[Step, ...] = (), **options: Any
+) -> Iterator[ActionRunner]:
     """Back up the objects and yield the actions of a restore; mode ``manifests`` starts from an empty cluster."""
     sources = {source.name: source for source in site.backup().sources if source.name == "manifests"}
+    for name in filter(None, (step.details.source for step in steps)):
+        sources[name] = SourceEntry(name, "database", "cluster", OK)
     if mode == "manifests":
         site.api.objects.clear()
-    plan, api = RestorePlan("new", (), (), mode=mode), connect(site.api.access)
+    plan, api = RestorePlan("new", steps, (), mode=mode, request=RestoreRequest(**options)), connect(site.api.access)
     context = RestoreContext(
         plan,
         site.config,
@@ -89,7 +95,8 @@ def restoring(site: ClusterSite, mode: str = "manifests", **options: Any) -> Ite
     target: Any = SimpleNamespace(planned={}, api=lambda _: api)
     with ExitStack() as stack:
         sealed = BackedUpObjects(context.vaults, sources, RestoreRequest(**options), stack)
-        yield ActionRunner(ObjectSteps(context, target, sealed, target).actions(), FakeJournal([]))
+        actions = ObjectSteps(context, target, sealed, target).actions() | PodDatabaseSteps(context, target).actions()
+        yield ActionRunner(actions, FakeJournal([]))
 
 
 @pytest.mark.parametrize("kind", [CERTIFICATES, SEALED, EXTERNAL, BUNDLES], ids=lambda kind: kind.kind)

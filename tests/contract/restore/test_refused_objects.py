@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drkit.restore.engine.step_graph import PostgresDetails
+import pytest
+
+from drkit.common.errors import RestoreFailed
+from drkit.restore.engine.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
 from drkit.restore.objects.isolation import RehearsalFilter
 from tests.contract.api_server import CONFIG_MAPS, resource
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 
 if TYPE_CHECKING:
-    import pytest
-
     from tests.contract.cluster_site import ClusterSite
 
 
@@ -95,3 +96,57 @@ def test_rehearsal_does_not_share_an_external_address_with_the_live_service() ->
     spec = {"type": "ClusterIP", "ports": [{"port": 80}]}
     service = {"apiVersion": "v1", "kind": "Service", "spec": {**spec, "externalIPs": ["192.0.2.1"]}}
     assert RehearsalFilter(in_live_cluster=True)(service) == {**service, "spec": spec}
+
+
+def _add_refused_cluster(site: ClusterSite) -> None:
+    add(site.api, CLUSTERS, "db")
+    site.api.objects[CLUSTERS.path][0]["spec"] = {"instances": 1}
+    site.api.fail("clusters/db[?]", status=422, times=100, body=b'{"message": "invalid"}')
+
+
+def test_refused_cluster_is_named_with_its_databases(site: ClusterSite) -> None:
+    _add_refused_cluster(site)
+    load = DatabaseDetails(cluster="shop/db", database="orders", source="database/shop/db/orders")
+    with restoring(site, steps=(Step("load", "pod-load", "", details=load),)) as work:
+        work.run("apply")
+        work.run("postgres", PostgresDetails(cluster="shop/db"))
+        cluster, database = work.unrestored
+        for action in ("create", "load", "analyze", "verify", "rename-database", "settings"):
+            assert work.run(f"pod-{action}", load) == {"skipped": True}
+        work.run("owners")
+        work.run("objects")
+    assert cluster[:2] == ("Cluster shop/db", "invalid")
+    assert database[2] == "drkit restore --to new --only database/shop/db/orders"
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_refused_cluster_stops_a_strict_restore_and_a_switch_off(site: ClusterSite, *, strict: bool) -> None:
+    _add_refused_cluster(site)
+    with restoring(site, strict=strict, switch_off=not strict) as work, pytest.raises(RestoreFailed, match="invalid"):
+        work.run("postgres", PostgresDetails(cluster="shop/db"))
+
+
+def test_claim_that_missed_its_data_is_not_created_empty_at_the_end(site: ClusterSite) -> None:
+    claims = resource("persistentvolumeclaims", "PersistentVolumeClaim")
+    add(site.api, claims, "data")
+    step = Step("apply", "apply", "", details=PendingDataDetails(volumes=("shop/data",)))
+    with restoring(site, steps=(step,)) as work:
+        site.api.fail("claims/data[?]", status=422, body=b'{"message": "invalid"}')
+        work.run("apply")
+        work.run("objects")
+    assert not site.api.objects.get(claims.path)
+    assert [item[:2] for item in work.unrestored] == [("PersistentVolumeClaim shop/data", "invalid")]
+
+
+def test_only_a_job_with_a_ttl_may_disappear(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
+    jobs = resource("jobs", "Job", "batch")
+    site.api.resources.append(jobs)
+    for name, spec in {"brief": {"ttlSecondsAfterFinished": 0}, "lost": {}}.items():
+        add(site.api, CONFIG_MAPS, name, add(site.api, jobs, name, uid=name))
+        site.api.objects[jobs.path][-1]["spec"] = spec
+    with restoring(site) as work:
+        work.run("apply")
+        site.api.objects |= {jobs.path: [], CONFIG_MAPS.path: []}
+        work.run("objects")
+    assert [item[0] for item in work.unrestored] == ["ConfigMap shop/lost", "Job shop/lost"]

@@ -15,8 +15,9 @@ from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
 from drkit.cluster.manifests import read_export
-from drkit.cluster.manifests.export import LIST_ATTEMPTS, Spool
+from drkit.cluster.manifests.export import LIST_ATTEMPTS
 from drkit.cluster.manifests.read_export import extract_export
+from drkit.cluster.manifests.spool import Spool
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
 from tests import manifest_export

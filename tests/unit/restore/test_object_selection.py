@@ -219,12 +219,15 @@ def test_mentions_in_free_text_are_reported_and_unchanged() -> None:
 
 @pytest.mark.parametrize(
     "pairs",
-    [["docfast"], ["=a"], ["a="], ["A=b"], ["a=b/c"], ["a=a"], ["a=b", "a=c"], ["a=c", "b=c"]],
+    [
+        *(["docfast"], ["=a"], ["a="], ["A=b"], ["a=b/c"], ["a=a"], ["a=b", "a=c"], ["a=c", "b=c"]),
+        *(["kube-system=a"], ["a=kube-system"], ["a=default"]),
+    ],
 )
 def test_invalid_namespace_mapping_is_rejected(pairs: list[str]) -> None:
     with pytest.raises(UsageError, match="--namespace"):
         parse_namespace_renames(pairs)
-    assert parse_namespace_renames(["a=b", "c=d"]) == (("a", "b"), ("c", "d"))
+    assert parse_namespace_renames(["a=b", "default=d"]) == (("a", "b"), ("default", "d"))
 
 
 def test_renaming_is_complete_and_reversible_for_every_kind() -> None:

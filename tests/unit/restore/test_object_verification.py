@@ -13,6 +13,7 @@ from drkit.restore.objects.isolation import RehearsalFilter, rename_in_objects
 from drkit.restore.objects.object_selection import K3sComponents, spool_objects
 from drkit.restore.objects.object_verification import (
     CLUSTER_MANAGED,
+    EXPIRED,
     FIELD_RULES,
     REQUESTED,
     KindVerification,
@@ -43,15 +44,12 @@ def listed(obj: Object, **metadata: Any) -> Object:
     return {"metadata": {**obj["metadata"], "uid": "u", "resourceVersion": "7", **metadata}, "data": obj["data"]}
 
 
-def compare_config_maps(
-    sealed: Sequence[Object | None], live: Sequence[Object], *, with_extra: bool = True
-) -> KindVerification:
+def compare_config_maps(sealed: Sequence[Object | None], live: Sequence[Object]) -> KindVerification:
     with spool_objects((CONFIG_MAPS, obj or config_map("left-out")) for obj in sealed) as objects:
         comparison = ObjectComparison(
             objects,
             lambda obj: None if obj["metadata"]["name"] == "left-out" else obj,
             K3sComponents(),
-            with_extra=with_extra,
         )
         return comparison.compare(CONFIG_MAPS, objects.entries, live)
 
@@ -62,7 +60,7 @@ def test_server_added_fields_and_api_version_are_ignored() -> None:
     assert ObjectVerification((result,)).equal
 
 
-def test_missing_changed_skipped_and_extra_objects_are_reported() -> None:
+def test_missing_changed_and_skipped_objects_are_reported() -> None:
     live = [listed(config_map(name)) for name in ("b", "more", "kube-root-ca.crt")]
     result = compare_config_maps([config_map("a"), config_map("b", a="1"), None], live)
     assert (result.expected, result.excluded, result.found) == (3, 1, 1)
@@ -70,18 +68,8 @@ def test_missing_changed_skipped_and_extra_objects_are_reported() -> None:
     assert [(change.name, change.fields[0].path, change.fields[0].change) for change in result.different] == [
         ("b", "data.a", "removed")
     ]
-    assert result.extra == ("one/more",)
     overall = ObjectVerification((result,))
     assert (overall.complete, overall.equal) == (False, False)
-
-
-def test_partial_restore_reports_no_extra_objects() -> None:
-    assert (
-        compare_config_maps(
-            [config_map("a")], [listed(config_map(name)) for name in ("a", "b")], with_extra=False
-        ).extra
-        == ()
-    )
 
 
 def test_k3s_managed_object_is_not_a_difference() -> None:
@@ -147,7 +135,7 @@ def test_every_rule_is_tested_and_documented() -> None:
     assert names <= {case[-1] for case in DIFFERENCES}
     guide = (Path(__file__).parents[3] / "docs/guides/objects.md").read_text()
     documented = set(re.findall(r"^\| `([a-z-]+)` \|", guide, re.MULTILINE))
-    assert documented == {*names, *restorable.SkipRule, REQUESTED, CLUSTER_MANAGED}
+    assert documented == {*names, *restorable.SkipRule, REQUESTED, EXPIRED, CLUSTER_MANAGED}
 
 
 def bound_pair(driver: str, owner: str = "apps/v1") -> list[tuple[Resource, Object]]:
@@ -179,7 +167,7 @@ def test_volume_that_is_left_out_is_named_with_its_handle(driver: str, owner: st
         volume = objects.skipped[-1]
         assert volume.skipped_by == rule
         assert not any("volumeName" in obj["spec"] for obj in map(objects.load, objects.entries))
-        comparison = ObjectComparison(objects, lambda obj: obj, K3sComponents(), with_extra=False)
+        comparison = ObjectComparison(objects, lambda obj: obj, K3sComponents())
         assert "the old one is 123" in comparison.compare(volume.kind, [volume], ()).omitted[0]
 
 

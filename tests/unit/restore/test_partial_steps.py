@@ -17,7 +17,7 @@ from drkit.restore.engine.attempt import execute_plan
 from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall
 from drkit.restore.engine.report_output import report_path, save_report
 from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
-from drkit.restore.engine.step_graph import RestorePlan, Step
+from drkit.restore.engine.step_graph import RestorePlan, Step, parse_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,3 +86,11 @@ def test_failure_can_block_only_the_dependent_steps() -> None:
     with pytest.raises(RestoreFailed, match="db: connection lost"):
         execute_plan(RestorePlan("spare", steps, ()), work, None, SystemClock(), PlainReporter(), save_report)
     assert ran == ["files"]
+
+
+def test_skipped_source_is_not_called_verified() -> None:
+    plan = parse_plan(RestorePlan("spare", (), (), skipped=("command/shop/db",)).as_json())
+    work = SimpleNamespace(prepare=lambda *_: nullcontext({}))
+    report = execute_plan(plan, work, None, SystemClock(), PlainReporter(), save_report)
+    assert not report.verified
+    assert report_path(report).with_suffix(".txt").read_text().endswith("sources not verified: 1, see the warnings\n")

@@ -1,0 +1,70 @@
+"""Encrypted temporary storage for Kubernetes objects, during an export or a restore."""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+import zlib
+from dataclasses import dataclass
+from typing import Final, Self
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+SPOOL_MEMORY_BYTES: Final = 16 * 1024 * 1024
+"""Beyond this compressed size, the spool moves to an anonymous file."""
+_COMPRESSION_LEVEL: Final = 1
+_NONCE_BYTES: Final = 12
+
+
+@dataclass(frozen=True)
+class SpooledItem:
+    """The location of an item in a spool, and its original size."""
+
+    number: int
+    offset: int
+    stored_size: int
+    size: int
+
+
+class Spool:
+    """A thread-safe temporary store, compressed and encrypted with a key that exists only in memory.
+
+    A list can expire on its last page, so its objects wait here before they enter the archive.
+    """
+
+    def __init__(self) -> None:
+        self._file = tempfile.SpooledTemporaryFile(max_size=SPOOL_MEMORY_BYTES)  # noqa: SIM115 - closed by __exit__
+        self._cipher = AESGCM(AESGCM.generate_key(256))
+        self._lock = threading.Lock()
+        self._end = 0
+        self._records = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+
+    def put(self, content: bytes) -> SpooledItem:
+        """Store bytes.
+
+        Raises:
+            OSError: the temporary directory is full.
+        """
+        compressed = zlib.compress(content, _COMPRESSION_LEVEL)
+        with self._lock:
+            number, self._records = self._records, self._records + 1
+        # Each spool has its own key and each item its own number, so no nonce is reused.
+        encrypted = self._cipher.encrypt(number.to_bytes(_NONCE_BYTES), compressed, None)
+        with self._lock:
+            self._file.seek(self._end)
+            self._file.write(encrypted)
+            record = SpooledItem(number, self._end, len(encrypted), len(content))
+            self._end += len(encrypted)
+        return record
+
+    def get(self, record: SpooledItem) -> bytes:
+        with self._lock:
+            self._file.seek(record.offset)
+            encrypted = self._file.read(record.stored_size)
+        return zlib.decompress(self._cipher.decrypt(record.number.to_bytes(_NONCE_BYTES), encrypted, None))
