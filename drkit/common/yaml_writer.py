@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def dump_yaml(value: Mapping[str, Any]) -> str:
 def _write_mapping(value: Mapping[str, Any], indent: str, out: list[str], prefix: str) -> None:
     """Append a mapping. Its first line starts with ``prefix``, and the others with ``indent``."""
     for key in sorted(value):
-        name = _format_string(key)
+        name = _format_key(key)
         if len(name) > _MAX_KEY_LENGTH:
             name = f"? {name}\n{indent}"
         _write_value(f"{prefix}{name}:", value[key], indent, out)
@@ -94,6 +95,9 @@ def _format_string(value: str) -> str:
         return value
     quoted = json.dumps(value, ensure_ascii=False)
     return quoted if quoted.isascii() and "\x7f" not in quoted else _UNPRINTABLE.sub(_escape, quoted)
+
+
+_format_key = lru_cache(maxsize=1024)(_format_string)
 
 
 def _escape(match: re.Match[str]) -> str:

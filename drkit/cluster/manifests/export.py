@@ -401,6 +401,7 @@ def list_kind(api: KubeApi, kind: Resource, spool: Spool, check_canceled: Callab
             for page in api.pages(kind.path):
                 check_canceled()
                 listing.add(page, spool)
+                page["items"].clear()  # frees the objects before the next page is parsed
         except KubeExpired:
             if attempt == LIST_ATTEMPTS:
                 raise

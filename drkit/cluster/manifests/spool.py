@@ -13,6 +13,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 SPOOL_MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Beyond this compressed size, the spool moves to an anonymous file."""
 _COMPRESSION_LEVEL: Final = 1
+_MIN_COMPRESSED_BYTES: Final = 2048
+"""Compressing a smaller item costs much time and saves little space."""
 _NONCE_BYTES: Final = 12
 
 
@@ -51,7 +53,7 @@ class Spool:
         Raises:
             OSError: the temporary directory is full.
         """
-        compressed = zlib.compress(content, _COMPRESSION_LEVEL)
+        compressed = zlib.compress(content, _COMPRESSION_LEVEL if len(content) >= _MIN_COMPRESSED_BYTES else 0)
         with self._lock:
             number, self._records = self._records, self._records + 1
         # Each spool has its own key and each item its own number, so no nonce is reused.
