@@ -19,7 +19,7 @@ from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
 from drkit.postgres import dump_format, fingerprints, system_catalog
 from drkit.postgres.database_access import LocalDumpProcess
-from drkit.postgres.dump_format import DumpReader, InvalidDump, UnknownDumpVersion
+from drkit.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
 from drkit.postgres.fingerprints import fingerprint_views
 from drkit.postgres.programs import major_version
 from drkit.postgres.source_settings import read_source_settings
@@ -209,12 +209,12 @@ class DatabaseDump:
         blocks = _forward_blocks(incoming, write)
         directory = self._producer.directory if isinstance(self._producer, LocalDumpProcess) else None
         try:
-            reader = DumpReader(blocks if directory is None else [(directory / "toc.dat").read_bytes()])
+            reader = DumpReader(blocks if directory is None else dump_format.file_blocks(directory / "toc.dat"))
             toc = reader.read_toc()
             self._client_version = toc.client_version
             return {"tables": self._count_rows(toc, reader, directory), "sequences": self._read_sequences(toc)}
-        except UnknownDumpVersion as error:
-            self._warnings.append(f"{error}: update drkit, or restore with --into and pg_restore")
+        except UnsupportedDump as error:
+            self._warnings.append(f"{error}: this version of drkit can only extract the dump (--into), for pg_restore")
             return {}
         except InvalidDump as error:
             raise SourceFailed(f"{self.access.display_name}: pg_dump's output is incomplete: {error}") from error
@@ -268,8 +268,7 @@ def _forward_blocks(incoming: int, write: Callable[[bytes], None]) -> Iterator[b
 def _count_files(toc: Toc, directory: Path, totals: Mapping[int, RowTotals]) -> set[int]:
     for entry in toc.entries:
         if entry.id in totals:
-            with (directory / entry.file_name).open("rb") as file:
-                dump_format.add_rows(iter(partial(file.read, _BLOCK), b""), totals[entry.id])
+            dump_format.add_rows(dump_format.file_blocks(directory / entry.file_name), totals[entry.id])
     return set(totals)
 
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Generator, Iterable, Iterator, Mapping
+    from pathlib import Path
 
     from drkit.postgres.sql_session import RowTotals
 
@@ -25,7 +26,11 @@ _SETUP_KINDS = ("ENCODING", "STDSTRINGS", "SEARCHPATH")
 _CUSTOM = 1
 _LARGE_OBJECTS_BLOCK = 3
 _INT_BYTES = 5
-_MAX_TOC_BYTES = 1024**3
+_MAX_TOC_BYTES = 512 * 1024**2
+_STRING_OVERHEAD_BYTES = 24
+"""Counted for each string, so that the limit applies to memory even if a TOC consists of empty entries."""
+_MAX_ID_DIGITS = 9
+_FILE_BLOCK = 256 * 1024
 _END_OF_ROWS = b"\\.\n\n\n"
 
 # Most versions write each row as one chunk: a sign byte, four bytes of length, and the line. Matching many short rows
@@ -39,11 +44,11 @@ class InvalidDump(Exception):
     """The bytes are not an archive that drkit can read."""
 
 
-class UnknownDumpVersion(InvalidDump):
-    """The archive comes from a pg_dump that is older than version 12, or newer than drkit."""
+class UnsupportedDump(InvalidDump):
+    """The archive comes from a pg_dump that is older than version 12, or newer than drkit, or has a huge TOC."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class TocEntry:
     """One object of a dump. Texts are in the dump's encoding."""
 
@@ -152,12 +157,20 @@ def _find_codec(setup: Iterable[TocEntry]) -> str:
         return "utf-8"
 
 
+def file_blocks(path: Path) -> Generator[bytes]:
+    """Yield the content of a file in a directory dump."""
+    with path.open("rb") as file:
+        while block := file.read(_FILE_BLOCK):
+            yield block
+
+
 class DumpReader:
     """Reads an uncompressed archive from a stream of blocks. Its methods raise ``InvalidDump``."""
 
     def __init__(self, blocks: Iterable[bytes]) -> None:
         self._blocks = iter(blocks)
         self._buffer, self._position, self._received = b"", 0, 0
+        self._overhead = 0
 
     @property
     def offset(self) -> int:
@@ -175,7 +188,7 @@ class DumpReader:
             raise InvalidDump("the input does not appear to be a valid archive")
         version, offset_bytes = tuple(header[5:7]), header[9] if header[10] == _CUSTOM else None
         if not (1, 14) <= version <= (1, 16):
-            raise UnknownDumpVersion(f"drkit does not know version {version[0]}.{version[1]} of pg_dump's format")
+            raise UnsupportedDump(f"drkit does not know version {version[0]}.{version[1]} of pg_dump's format")
         header += self._take((1 if version >= (1, 15) else _INT_BYTES) + 7 * _INT_BYTES)  # compression and time
         database, server, client = self._text(), self._text(), self._text()
         entries: list[TocEntry] = []
@@ -207,7 +220,7 @@ class DumpReader:
             storage=_string(self._string()) + self._take(_INT_BYTES if version >= (1, 16) else 0),
             owner=self._string(),
             # The first string is the obsolete "with OIDs".
-            dependencies=tuple(int(text) for text in iter(self._string, None) if text.isdigit()),
+            dependencies=tuple(int(text) for text in iter(self._string, None) if text.isdigit() and len(text) <= _MAX_ID_DIGITS),
             location=_string(self._string()) if offset_bytes is None else self._take(1 + offset_bytes),
         )
 
@@ -281,8 +294,9 @@ class DumpReader:
 
     def _string(self) -> bytes | None:
         size = self._integer()
-        if self.offset + size > _MAX_TOC_BYTES:
-            raise InvalidDump(f"the table of contents has more than {_MAX_TOC_BYTES} bytes")
+        self._overhead += _STRING_OVERHEAD_BYTES
+        if self.offset + self._overhead + max(size, 0) > _MAX_TOC_BYTES:
+            raise UnsupportedDump(f"the table of contents needs more than {_MAX_TOC_BYTES} bytes of memory")
         return None if size < 0 else self._take(size)
 
     def _text(self) -> bytes:

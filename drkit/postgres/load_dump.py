@@ -214,6 +214,7 @@ class DumpLoad:
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
         elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details["session"]["lc_monetary"]
+        settings["client_min_messages"] = "error"  # a function may warn about every row
         return set_statement(settings, local=True)
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
@@ -292,7 +293,7 @@ class DumpLoad:
         if entry.kind == TABLE_DATA:
             statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
-            validation = add_not_valid(self._session, statement)
+            validation = add_not_valid(self._session, self._toc.text(entry.definition).strip())
             reason, statement = (f"{reason} (added as NOT VALID)", validation) if validation else (reason, statement)
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"

@@ -1,16 +1,18 @@
 """Run pg_restore on selected entries of a dump, and report which statements PostgreSQL refused.
 
 Each run gets its own table of contents, in which every statement carries its entry's id. pg_restore quotes a refused
-statement, so the id shows what is missing.
+statement, so the id shows what is missing. Messages also quote names and rows, which may imitate an id or another
+message. Both therefore carry a random number.
 """
 
 from __future__ import annotations
 
-import fcntl
 import itertools
 import os
 import re
+import secrets
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
@@ -18,8 +20,9 @@ from typing import TYPE_CHECKING, Protocol
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import widen_pipe, write_all
+from drkit.postgres import sql_session
 from drkit.postgres.connection import libpq_environment
-from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump, barrier_entry, statement_entry
+from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump, barrier_entry, file_blocks, statement_entry
 from drkit.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
 
 if TYPE_CHECKING:
@@ -35,13 +38,31 @@ SESSION_OPTIONS = (
     " -c default_transaction_read_only=off -c exit_on_error=off"
 )
 
-_ENTRY_ID = re.compile(r"drkit entry (\d+)\.")
+_COLOR = secrets.randbits(64)
+MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
+"""Makes pg_restore print a number, which the server never sees, as the color of its name in each message."""
+
+_ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
+_ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
 _MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
 _SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
 _COMPLETED = "errors ignored on restore"
+_ERROR_START = r"^pg_restore: error: [^:\n]*: "
+_CONTENTION = re.compile(
+    _ERROR_START + r"ERROR:  (deadlock detected|out of shared memory|could not (serialize access|obtain lock)"
+    r"|tuple concurrently)",
+    re.MULTILINE,
+)
+"""Errors of the server that smaller transactions or a single session may avoid."""
 _SERVER_FAILURE = re.compile(
-    r"^pg_restore: error: .*(FATAL:|PANIC:|server closed the connection|no connection to the server|SSL SYSCALL"
-    r"|ERROR:  (out of memory|canceling statement|could not (extend|write|read|fsync|resize|create file)))",
+    _ERROR_START + r"(FATAL:|PANIC:|server closed the|no connection to|connection not open|SSL |could not (send|receive)"
+    r"|ERROR:  (out of memory|canceling statement|terminating |temporary file size exceeds|invalid page in"
+    r"|parallel worker failed|lost connection to parallel|database is not accepting|too many dynamic shared"
+    r"|cannot execute [A-Z ]+ (in a read-only transaction|during recovery)"
+    r"|could not (extend|write|read block|fsync|resize|truncate|seek|map dynamic|fork|create (file|directory))"
+    r"|could not \w+ (from )?(temporary|shared memory)"
+    r"|could not .*: (No space left on device|Disk quota exceeded|Input/output error|Read-only file system"
+    r"|Cannot allocate memory|Too many open files( in system)?)$))",
     re.MULTILINE,
 )
 """Errors of the server rather than of one object. They fail the load, which can then be resumed."""
@@ -73,7 +94,8 @@ def pg_restore_command(program: Sequence[str], database: str, extra: Sequence[st
 def restore_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
     """Yield the environment and file descriptors for pg_restore, including ``SESSION_OPTIONS``."""
     with libpq_environment(dsn) as (env, descriptors):
-        yield {**env, "PGOPTIONS": f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()}, descriptors
+        options = f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()
+        yield {**env, **MESSAGE_ENVIRONMENT, "PGOPTIONS": options}, descriptors
 
 
 @dataclass(frozen=True)
@@ -87,27 +109,40 @@ class LocalPgRestore:
         argv = pg_restore_command(self.program, self.dsn.database, options)
         with ExitStack() as stack:
             env, descriptors = stack.enter_context(restore_environment(self.dsn))
-            errors = stack.enter_context(os.fdopen(os.memfd_create("errors"), "a+b"))
             if as_file:
                 file = stack.enter_context(os.fdopen(os.memfd_create("archive"), "wb"))
                 file.writelines(blocks)
                 file.flush()
                 argv.append(f"/proc/self/fd/{file.fileno()}")
                 blocks, descriptors = (), (*descriptors, file.fileno())
-            fcntl.fcntl(errors, fcntl.F_SETFL, os.O_APPEND)  # parallel workers share the file
-            child = process.spawn(
-                argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=descriptors
-            )
+            pool = stack.enter_context(ThreadPoolExecutor(1))
+            child = process.spawn(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=descriptors)
             stack.callback(process.stop, child)
+            assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+            errors = pool.submit(_read_errors, os.dup(child.stderr.fileno()), child.terminate)
+            child.stderr.close()
             assert child.stdin is not None  # noqa: S101 - opened above
             widen_pipe(child.stdin.fileno())
             with suppress(BrokenPipeError):  # the exit status tells whether it needed the rest
                 for block in blocks:
                     write_all(child.stdin.fileno(), memoryview(block))
             child.stdin.close()
-            status = child.wait()
-            errors.seek(0)
-            return status, errors.read()
+            stderr = errors.result()
+            return child.wait(), stderr
+
+
+def _read_errors(descriptor: int, terminate: Callable[[], None]) -> bytes:
+    output = bytearray()
+    with os.fdopen(descriptor, "rb") as pipe:
+        while block := pipe.read1():
+            output += block
+            if len(output) > sql_session.MAX_OUTPUT_BYTES:
+                terminate()
+                raise RestoreFailed(
+                    f"pg_restore printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of errors",
+                    "look for their cause in the server's log",
+                )
+    return bytes(output)
 
 
 class StoredDump:
@@ -131,12 +166,9 @@ class StoredDump:
         self._streams.close()
 
     def _open(self) -> tuple[Toc, DumpReader]:
-        if callable(self._content):
-            blocks = self._content()
-            self._streams.callback(blocks.close)
-            reader = DumpReader(blocks)
-        else:
-            reader = DumpReader([(self._content / "toc.dat").read_bytes()])
+        blocks = self._content() if callable(self._content) else file_blocks(self._content / "toc.dat")
+        self._streams.callback(blocks.close)
+        reader = DumpReader(blocks)
         try:
             return reader.read_toc(), reader
         except InvalidDump as error:
@@ -180,8 +212,9 @@ class StoredDump:
             _drain(data)
         else:
             status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
-        text = self.toc.text(stderr)
-        if status not in (0, 1) or _SERVER_FAILURE.search(text):
+        text = _indent_imitations(self.toc.text(stderr))
+        has_fallback = parallel or "--single-transaction" in options
+        if status not in (0, 1) or _SERVER_FAILURE.search(text) or (not has_fallback and _CONTENTION.search(text)):
             raise restore_error(status, text)
         return status, text
 
@@ -205,13 +238,21 @@ class StoredDump:
         require_completed(status, stderr)
 
 
+def _indent_imitations(stderr: str) -> str:
+    """Remove the colors, so that only pg_restore's own messages start a line with its name."""
+    color = f"\x1b[{_COLOR}m"
+    if color not in stderr:
+        return stderr
+    return stderr.replace("\npg_restore: ", "\n pg_restore: ").replace(color, "").replace("\x1b[0m", "")
+
+
 def _drain(blocks: Iterable[bytes]) -> None:
     for _ in blocks:
         pass
 
 
 def _with_entry_id(entry: TocEntry) -> TocEntry:
-    marker = b"drkit entry %d." % entry.id * 2  # the output of another worker may interrupt one of them
+    marker = f"{_ENTRY_MARKER}{entry.id}.".encode() * 2  # the output of another worker may interrupt one of them
     if entry.kind == TABLE_DATA:
         return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
     # pg_restore parses the definitions of large objects.
@@ -236,6 +277,8 @@ def parse_errors(stderr: str) -> list[RestoreError]:
     errors = []
     for message in _MESSAGE_START.split(stderr):
         first_line, statement = message.partition("\n")[0], message.partition("\nCommand was: ")[2].strip()
+        if message.startswith("error: COPY failed"):  # it quotes a row, never a statement
+            statement = ""
         if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
             ids, reason = _ENTRY_ID.findall(statement or first_line), _SERVER_ERROR.search(first_line)
             errors.append(
@@ -262,7 +305,12 @@ def require_completed(status: int, stderr: str) -> None:
 def restore_error(status: int, stderr: str) -> RestoreFailed:
     """Describe a failed run, without the quoted statements."""
     messages = [message.partition("\nCommand was: ")[0] for message in _MESSAGE_START.split(stderr)]
-    return RestoreFailed(f"pg_restore ended with status {status}\n" + process.tail("\n".join(dict.fromkeys(messages))))
+    if cause := _SERVER_FAILURE.search(stderr) or _CONTENTION.search(stderr):  # later errors must not displace it
+        messages = [_MESSAGE_START.split(stderr[cause.start() :])[1].partition("\nCommand was: ")[0]]
+    return RestoreFailed(
+        f"pg_restore ended with status {status}\n" + process.tail("\n".join(dict.fromkeys(messages))),
+        "fix the cause on the server, then repeat the command; continue a restore with --resume",
+    )
 
 
 def is_refusal(stderr: str) -> bool:

@@ -20,7 +20,7 @@ from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import sql_session
 from drkit.postgres.connection import APPLICATION_NAME, SAFE_SETTINGS
 from drkit.postgres.database_access import CUSTOM_FORMAT
-from drkit.postgres.pg_restore import SESSION_OPTIONS, pg_restore_command
+from drkit.postgres.pg_restore import MESSAGE_ENVIRONMENT, SESSION_OPTIONS, pg_restore_command
 from drkit.postgres.roles import Globals
 from drkit.postgres.sql_session import StatementFailed
 
@@ -87,7 +87,7 @@ class PodPgRestore:
 
     def _read_trailer(self, running: PodProcess, marker: bytes) -> bytes:
         output = bytearray()
-        while output.count(marker) < 2:  # noqa: PLR2004 - markers enclose the trailer
+        while marker not in output[-2 * _BLOCK :] or output.count(marker) < 2:  # noqa: PLR2004 - markers enclose the trailer
             if len(output) > sql_session.MAX_OUTPUT_BYTES:
                 raise RestoreFailed(f"{self.label} printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of errors")
             block = os.read(running.fileno(), _BLOCK)
@@ -218,7 +218,7 @@ class PodDatabase:
     def pg_restore(self, major: int) -> PodPgRestore:  # noqa: ARG002 - the pod has one version
         return PodPgRestore(
             start=lambda argv: self._execute(argv, stdin=True),
-            program=self._client_command(*pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS),
+            program=self._client_command(*pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS, **MESSAGE_ENVIRONMENT),
             label=f"pg_restore in {self.address}",
         )
 

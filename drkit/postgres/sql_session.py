@@ -40,8 +40,11 @@ _MAX_ROW_BYTES = 2**30
 """PostgreSQL cannot send a longer row."""
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
-_SERVER_FAILURES = ("08", "53", "57", "58", "XX")
-"""The SQLSTATE classes for connections, resources, shutdowns, I/O and internal errors."""
+_SERVER_FAILURES = ("08", "25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
+"""Connections, demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. Extensions use XX000 for bad input."""
+_QUOTED = re.compile(r"""\b[Ee]'(?:[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
+_PSQL_HAZARD = re.compile(r"""[\\'"$;]|--|/\*|:(LAST_ERROR|DBNAME)""")
+"""Outside quotes, these could make psql run a meta-command or wait for more input. PostgreSQL never prints them there."""
 _IDENTIFIER = re.compile(r'"((?:[^"]|"")*)"|([^\s.,"]+)')
 _QUERY_KEYWORDS = ("select", "with", "values", "table")
 
@@ -149,15 +152,19 @@ class ManagedSession(SqlSession, Protocol):
 
 
 def try_statement(session: SqlSession, statement: str) -> str:
-    """Run a statement, and return the reason if PostgreSQL refuses it.
+    """Run one statement, which may come from a dump, and return the reason if PostgreSQL refuses it.
 
     Raises:
         StatementFailed: the server or the connection failed.
     """
+    statement = statement.removesuffix(";")
+    unquoted = _QUOTED.sub(" ", statement)
+    if _PSQL_HAZARD.search(unquoted) or unquoted.count("(") != unquoted.count(")"):
+        return "not a single SQL statement"
     try:
-        session.execute(statement.removesuffix(";"))
+        session.execute(statement)
     except StatementFailed as error:
-        if not error.sqlstate or error.sqlstate.startswith(_SERVER_FAILURES):
+        if not error.sqlstate or error.sqlstate.startswith(_SERVER_FAILURES) or error.reason.startswith("tuple concurrently"):
             raise
         return error.reason or error.sqlstate
     return ""

@@ -30,6 +30,7 @@ from drkit.restore.databases.staging_database import (
     database_exists,
     drop_staging,
     find_marker,
+    has_own_staging,
     in_use_hint,
     mark_unverified,
     mark_verified,
@@ -166,13 +167,16 @@ def create_database(database: TargetDatabase) -> list[str]:
 
 def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
     name, encoding = staging_name(server.database), database.source.details["encoding"]
+    # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
+    limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
+    create = system_catalog.create_database_statement(name, encoding, database.source.details["properties"])
     try:
-        session.execute(system_catalog.create_database_statement(name, encoding, database.source.details["properties"]))
+        session.execute(create + limit)
     except StatementFailed as error:
         if error.sqlstate not in (WRONG_OBJECT_TYPE, INVALID_PARAMETER_VALUE):
             raise
         session.execute(
-            f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
+            f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}{limit}"
         )
         return [f"{server.database} uses the server's default locale instead of the original one: {error}"]
     return []
@@ -198,7 +202,7 @@ def rename_database(database: TargetDatabase) -> None:
 
 def _staging_or_final(server: DatabaseServer) -> DatabaseServer:
     with maintenance_session(server) as session:
-        return staging_server(server) if database_exists(session, staging_name(server.database)) else server
+        return staging_server(server) if has_own_staging(session, server) else server
 
 
 def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> list[str]:
@@ -322,7 +326,7 @@ class _DatabaseLoad:
         """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
         server, staging = self.server, staging_name(self.server.database)
         with maintenance_session(server) as session:
-            has_staging = database_exists(session, staging)
+            has_staging = has_own_staging(session, server)
             if not has_staging and database_exists(session, server.database):
                 return None
             if self.resumed or not has_staging:
@@ -335,6 +339,7 @@ class _DatabaseLoad:
             except _NeedsFinalName:
                 drop_staging(session, server)
                 _create_staging(session, server, self.database)
+                session.execute(f"alter database {staging} connection limit -1")
                 session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
                 return None
             except BaseException:

@@ -61,6 +61,13 @@ def database_exists(session: SqlSession, database: str) -> bool:
     return session.execute(query).fetchone() is not None
 
 
+def has_own_staging(session: SqlSession, server: DatabaseServer) -> bool:
+    """Return whether the staging database exists. Any role with CREATEDB could create one to receive the data."""
+    query = """select 1 from pg_catalog.pg_database join pg_catalog.pg_roles r on r.oid = datdba
+        where (rolsuper or rolname = current_user) and datname = """
+    return session.execute(query + quote_literal(staging_name(server.database))).fetchone() is not None
+
+
 def drop_staging(session: SqlSession, server: DatabaseServer) -> None:
     """Drop the staging database if it exists.
 
@@ -200,6 +207,7 @@ def _rename(session: SqlSession, server: DatabaseServer, staging: str) -> None:
         # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
         _require_verified(session, server, server.database)
         session.execute(f"comment on database {quote_identifier(server.database)} is null")
+        session.execute(f"alter database {quote_identifier(server.database)} connection limit -1")
     except (StatementFailed, VerificationFailed):
         session.execute("rollback")
         raise

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.postgres.dump_format import DumpReader, InvalidDump, UnknownDumpVersion
+from drkit.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
 from drkit.postgres.sql_session import RowTotals
 
 END = b"\\.\n\n\n"
@@ -51,5 +51,5 @@ def test_truncated_data_is_refused() -> None:
 
 
 def test_unknown_version_is_recognized() -> None:
-    with pytest.raises(UnknownDumpVersion, match=r"1\.99"):
+    with pytest.raises(UnsupportedDump, match=r"1\.99"):
         DumpReader([b"PGDMP\x01\x63\0\4\x08\1"]).read_toc()
