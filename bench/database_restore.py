@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.meter import Program
-from bench.testbed import DATABASES, SPARE, borg, dump_to_file
+from bench.testbed import DATABASES, SPARE, borg, create_accounts, dump_to_file
 from drkit.common.errors import DrkitError
 from drkit.postgres.pg_restore import SESSION_OPTIONS
 
@@ -28,7 +29,9 @@ _DATABASE = DATABASES[0]
 
 
 def measure(testbed: Testbed, results: Results, rounds: int) -> None:
-    """Measure each restore method. All load the same rows into a new or empty database."""
+    """Measure each restore method. All load the same database of 1 GB into a new or empty database."""
+    testbed = replace(testbed, rows=testbed.rows * 3 // 2)
+    create_accounts(testbed, _DATABASE, seed=0.1)
     drkit, borgmatic = Drkit(testbed), Borgmatic(testbed, default_compression())
     dump = testbed.directory / "one.dump"
     for tool in (drkit, borgmatic):

@@ -7,6 +7,7 @@ archive is parsed, and its contents are compared with the fingerprint in the des
 from __future__ import annotations
 
 import json
+import re
 import threading
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from drkit.common.progress import Task
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.connection import Dsn
-    from drkit.postgres.load_dump import LoadResult
+    from drkit.postgres.load_dump import LoadResult, RefusedObject
     from drkit.postgres.scratch.server import ScratchServer
     from drkit.vault.vault import Vault
 
@@ -54,6 +55,10 @@ if TYPE_CHECKING:
 _BLOCK = 256 * 1024
 _MAX_SHOWN = 20
 _CHMOD_SECONDS = 600.0
+_NEEDS_ENVIRONMENT = re.compile(
+    r"could not (connect|establish|open|access|load|create locale)|.* (is not|been) loaded$"
+)
+"""A scratch server has no network, and none of the original's files, locales or preloaded libraries."""
 
 DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
@@ -66,6 +71,8 @@ class ContentReport:
     problems: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    refused: tuple[str, ...] = ()
+    """The objects that a restore would leave out, although the archive is intact."""
 
 
 def verify_contents(vault: Vault, source: SourceEntry, api: KubeApi | None) -> ContentReport | None:
@@ -205,14 +212,27 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
     restored = _digest_restored_data(scratch, source, name, scratch.client("pg_dump"))
     if loaded.refused_extensions:  # their own tables do not exist; all others were counted above
         archived = {table: digest for table, digest in archived.items() if table in restored}
-    warnings = [f"a scratch server cannot test {item}" for item in loaded.refused_extensions]
-    verdict = "not tested" if warnings or locale_error else "a restore will leave out"
-    warnings += [f"{verdict}: {item}" for item in loaded.refused if item not in loaded.refused_extensions]
+    untested = _untestable_objects(loaded, locale_error)
+    warnings = [f"a scratch server cannot test {item}" for item in untested]
+    refused = [str(item) for item in loaded.refused if item not in untested]
     return ContentReport(
         problems=(*problems, *table_digests.diff_digests(archived, restored)),
         notes=tuple(f"{source.name}: {text}" for text in views),
         warnings=tuple(f"{source.name}: {text}" for text in first_lines(warnings, _MAX_SHOWN)),
+        refused=tuple(first_lines(refused, _MAX_SHOWN)),
     )
+
+
+def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedObject]:
+    """Return the objects that were refused because the scratch server is unlike the original, and their dependents."""
+    untested: list[RefusedObject] = []
+    extensions = loaded.refused_extensions
+    for item in loaded.refused:
+        is_dependent = untested and item.reason.endswith(("does not exist", "has not been populated"))
+        needs_locale = locale_error and not item.what.startswith("foreign key")
+        if item in extensions or is_dependent or needs_locale or _NEEDS_ENVIRONMENT.match(item.reason):
+            untested.append(item)
+    return untested
 
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:

@@ -224,6 +224,8 @@ class VerifyResults:
     """The results of one verification."""
 
     items: list[VerifyResult] = field(default_factory=list)
+    refused: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The objects that PostgreSQL refused, by subject. Such a source is intact, but not verified."""
 
     @property
     def problems(self) -> list[str]:

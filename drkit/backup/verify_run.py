@@ -326,7 +326,7 @@ class VerifyRun:
                 self._store_verification(point, RESTORED, used[point.id], point.vaults)
 
     def _restore(self, choice: SelectedSource, descriptor: Descriptor, api: KubeApi | None) -> SourceEntry | None:
-        """Restore the first copy of a source that can be read, as ``drkit restore`` would, and return that copy."""
+        """Restore the first readable copy of a source, as ``drkit restore`` would. Return it unless it is partial."""
         copies = (
             copy
             for copy in descriptor.sources
@@ -343,12 +343,13 @@ class VerifyRun:
                 if scratch is None:
                     messages.extend(self._check_contents(copy, api, task))
                 else:
-                    messages.extend(
-                        self._show_report(restore_to_scratch(self._vaults[copy.vault], copy, scratch, task))
-                    )
+                    report = restore_to_scratch(self._vaults[copy.vault], copy, scratch, task)
+                    messages.extend(self._show_report(report))
+                    if report.refused:
+                        self.findings.refused[label] = report.refused
             if self._intact.get((copy.vault, copy.archive)) is not False:
                 self._tolerated_problems += damaged_copies
-                return copy
+                return None if label in self.findings.refused else copy
         return None
 
     def _scratch_server(

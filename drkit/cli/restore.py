@@ -123,11 +123,11 @@ def restore(
     as_json: JsonOption = False,
 ) -> None:
     """Restore a cluster or databases and verify the result."""
+    from concurrent.futures import ThreadPoolExecutor
+
     from drkit.cli import restore_options
-    from drkit.cli.restore_command import RestoreCommand, check_table_options, run_reap, run_table_restore
     from drkit.common.config.loader import find_config, load_config
     from drkit.points.archive_reader import parse_volume_paths
-    from drkit.restore.databases.single_table import TableRequest
     from drkit.restore.request import RestoreRequest
 
     request = RestoreRequest(
@@ -149,6 +149,9 @@ def restore(
         strict=strict,
     )
     if table or new_name or where:
+        from drkit.cli.restore_command import RestoreCommand, check_table_options, run_table_restore
+        from drkit.restore.databases.single_table import TableRequest
+
         table_request = TableRequest(table=table, new_name=new_name, where=where)
         check_table_options(request, table_request, has_other_action=any((into, plan, resume, destroy, reap)))
         with RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm).open_backups(request) as planner:
@@ -156,9 +159,17 @@ def restore(
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
     if reap:
+        from drkit.cli.restore_command import run_reap
+
         run_reap(load_config(find_config(config_file)), to, as_json=as_json)
         return
-    command = RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm)
+    setup = set_up(config_file)
+    with ThreadPoolExecutor(1) as pool:  # listing the vaults takes about as long as these imports
+        listing = None if destroy else pool.submit(restore_options.list_backups, setup, request)
+        import psycopg  # noqa: F401 - see above
+
+        from drkit.cli.restore_command import RestoreCommand
+    command = RestoreCommand(setup, to, as_json=as_json, confirm=confirm, listing=listing)
     if into is not None:
         command.extract(request, into)
     elif destroy:

@@ -12,7 +12,7 @@ import typer
 
 from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
-from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover
+from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover, list_backups
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.clock import SystemClock
@@ -21,7 +21,7 @@ from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 from drkit.points.archive_names import slug
-from drkit.points.missing_archives import missing_points, read_all_recorded_archives, require_point
+from drkit.points.missing_archives import require_point
 from drkit.points.selection import expected_sources_if_any, require_configured_vaults
 from drkit.points.wal_archive import WalArchive
 from drkit.postgres.connection import APPLICATION_NAME
@@ -50,10 +50,12 @@ from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from concurrent.futures import Future
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
     from drkit.common.progress import Reporter
+    from drkit.points.catalog import Catalog
     from drkit.points.descriptor import SourceEntry
     from drkit.points.point import SourceCopies
     from drkit.points.selection import SelectedSource
@@ -68,9 +70,17 @@ if TYPE_CHECKING:
 class RestoreCommand:
     """One invocation of ``drkit restore``."""
 
-    def __init__(self, setup: CommandSetup, to: str, *, as_json: bool, confirm: str) -> None:
+    def __init__(
+        self,
+        setup: CommandSetup,
+        to: str,
+        *,
+        as_json: bool,
+        confirm: str,
+        listing: Future[tuple[Catalog, bool]] | None = None,
+    ) -> None:
         self._setup, self._to, self._as_json = setup, to, as_json
-        self._confirm = confirm
+        self._confirm, self._listing = confirm, listing
         self._vaults = ConfiguredVaults({**setup.vaults, RECOVERED: RECOVERED_FILES})
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
@@ -237,14 +247,10 @@ class RestoreCommand:
 
     def create_planner(self, request: RestoreRequest) -> RestorePlanner:
         setup = self._setup
-        # Before the vaults are listed: a backup that ends in between would look missing.
-        recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
-        catalog = setup.read_catalog(from_vault=request.from_vault)
-        missing = missing_points(setup.config.cluster.name, catalog, recorded, setup.verifier)
-        catalog = replace(catalog, missing=missing)
+        catalog, has_records = self._listing.result() if self._listing else list_backups(setup, request)
         for expected in request.expect_points:
             require_point(catalog, expected)
-        can_detect_rollback = request.expect_points or any(record.archives for record in recorded.values())
+        can_detect_rollback = request.expect_points or has_records
         if catalog.points and request.point == LATEST and not can_detect_rollback:
             with reporter() as progress:
                 progress.note(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,10 +12,7 @@ from drkit.cli.common import reporter, require_cluster_name
 from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
 from drkit.common.config.time_formats import parse_duration
 from drkit.common.errors import DrkitError, TargetNotEmpty, UsageError
-from drkit.providers import factory
-from drkit.restore import old_cluster, teardown
-from drkit.restore.plan.cluster_plan import LOAD_DUMP, MERGE_FILES
-from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.points.missing_archives import missing_points, read_all_recorded_archives
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
 
 if TYPE_CHECKING:
@@ -24,6 +22,7 @@ if TYPE_CHECKING:
     from drkit.cli.common import CommandSetup
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
+    from drkit.points.catalog import Catalog
     from drkit.points.point import Point
     from drkit.restore.engine.journal import RestoreHistory
     from drkit.restore.engine.step_graph import RestorePlan
@@ -111,6 +110,9 @@ def confirm_destroy(setup: CommandSetup, target: str, restore: str, history: Res
     """
     config = setup.config
     with reporter() as progress:
+        from drkit.providers import factory
+        from drkit.restore import teardown
+
         provider = factory.create_provider(config, target, progress)
         teardown.require_unused(config, provider, restore, lambda: _read_points(setup, progress))
     if given or not (history.expires or history.removed):
@@ -131,6 +133,9 @@ def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
 
 def confirm_overwrite(config: Config, plan: RestorePlan, *, given: str) -> None:
     """Require the cluster's name before files or databases that may be newer than the backup are overwritten."""
+    from drkit.restore.plan.cluster_plan import LOAD_DUMP, MERGE_FILES
+    from drkit.restore.plan.rebuild_spec import PARTIAL
+
     from_backup = plan.request.volumes == FROM_BACKUP
     overwrites = {MERGE_FILES: from_backup, LOAD_DUMP: from_backup or plan.mode == PARTIAL}
     sources = [step.details.source for step in plan.steps if overwrites.get(step.action)]
@@ -147,6 +152,8 @@ def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> 
         UsageError: the name is missing or wrong.
     """
     urls = [health.url for health in config.health] if request.replace or request.old_is_dead else []
+    from drkit.restore import old_cluster
+
     serving = ", ".join(map(str, old_cluster.probe_health_urls(urls)))
     if serving and not (request.switch_off or request.old_is_dead):
         raise TargetNotEmpty(
@@ -163,3 +170,12 @@ def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> 
         return
     consequence = f"{action}; data written since the backup will be missing from the new cluster"
     require_cluster_name(config.cluster.name, given=given, consequence=consequence)
+
+
+def list_backups(setup: CommandSetup, request: RestoreRequest) -> tuple[Catalog, bool]:
+    """Return the catalog with its missing points, and whether this machine has records that would reveal any."""
+    # Before the vaults are listed: a backup that ends in between would look missing.
+    recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
+    catalog = setup.read_catalog(from_vault=request.from_vault)
+    missing = missing_points(setup.config.cluster.name, catalog, recorded, setup.verifier)
+    return replace(catalog, missing=missing), any(record.archives for record in recorded.values())

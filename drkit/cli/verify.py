@@ -37,7 +37,7 @@ _MAX_LISTED = 18
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("verify", epilog=exit_codes_help(10, 11, 12, 13, 15, 16))(verify)
+    app.command("verify", epilog=exit_codes_help(3, 10, 11, 12, 13, 15, 16))(verify)
 
 
 @handle_errors
@@ -105,10 +105,16 @@ def verify(
         setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
     )
     _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
-    if verification.findings.problems:
+    _exit_unless_verified(verification.findings, verification.access_errors, as_json=as_json)
+
+
+def _exit_unless_verified(findings: VerifyResults, access_errors: list[DrkitError], *, as_json: bool) -> None:
+    if findings.problems:
         raise typer.Exit(13)
-    for error in verification.access_errors:
+    for error in access_errors:
         raise typer.Exit(error.exit_code) if as_json else error  # --json prints one document
+    if findings.refused:
+        raise typer.Exit(3)
 
 
 def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:
@@ -130,12 +136,13 @@ def _print_results(
     failures = findings.problems
     if as_json:
         checked = [{"subject": item.subject, "problems": list(item.problems)} for item in findings.items]
-        verified = not failures and not unreachable
+        verified = not (failures or unreachable or findings.refused)
         show_json(
             {
                 "verified": verified,
                 "deep": deep,
                 "checked": checked,
+                "refused": {subject: list(objects) for subject, objects in findings.refused.items()},
                 "unreachable": [error.message for error in unreachable],
                 **(error_as_json(unreachable[0]) if unreachable and not failures else {}),
                 "coverage": {vault: asdict(coverage) for vault, coverage in covered.items()},
@@ -144,11 +151,13 @@ def _print_results(
         return
     shown = findings.items
     if len(shown) > _MAX_LISTED and not is_verbose():
-        shown = [item for item in shown if item.problems]
+        shown = [item for item in shown if item.problems or item.subject in findings.refused]
         print(f"ok    {len(findings.items) - len(shown)} checks; --verbose lists them")
     for item in shown:
-        print(f"{'FAIL' if item.problems else 'ok':<6}{printable(item.subject)}")
-        for text in item.problems:
+        refused = [f"a restore will leave out {text}" for text in findings.refused.get(item.subject, ())]
+        status = "PART" if refused else "ok"
+        print(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
+        for text in (*item.problems, *refused):
             print(indent_lines(text, 6))
     for vault, coverage in covered.items():
         print(
@@ -158,6 +167,8 @@ def _print_results(
     summary = "all reachable archives are intact" if unreachable else "everything is intact"
     if unread:
         summary = f"no damage found; {unread} archives were not read yet, later runs read them"
+    if findings.refused:
+        summary = "no damage found, but a restore would be partial; fix these objects in the source, then: drkit backup"
     print(summary if not failures else f"FAILED checks: {len(failures)}")
 
 

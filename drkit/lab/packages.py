@@ -74,9 +74,10 @@ def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path
     return prefix
 
 
-def install_postgresql(cache: Path | None = None) -> Path:
-    """Return the ``bin`` directory of the PostgreSQL version that the lab's images have."""
-    return _install_once("postgresql-17", partial(_download_conda, "PostgreSQL", ["postgresql 17.*"]), cache) / "bin"
+def install_postgresql(cache: Path | None = None, major: int = 17) -> Path:
+    """Return the ``bin`` directory of PostgreSQL, by default of the version that the lab's images have."""
+    download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*"])
+    return _install_once(f"postgresql-{major}", download, cache) / "bin"
 
 
 def ensure_etcd() -> Path:

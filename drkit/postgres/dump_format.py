@@ -38,6 +38,12 @@ _END_OF_ROWS = b"\\.\n\n\n"
 _RUNS = {rows: re.compile(rb"\0..\0\0[^\n]*+\n" * rows + rb"(?=\0)", re.DOTALL) for rows in (64, 8, 1)}
 _ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
 _SHORT_ROW_BYTES = 1024
+_TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
+_CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
+_COLUMN_DEFAULT = re.compile(
+    r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+) DEFAULT (.*?)((?: NOT NULL)?(?: COLLATE [^\s)]+)?)',
+    re.DOTALL,
+)
 
 
 class InvalidDump(Exception):
@@ -123,6 +129,39 @@ def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
     unknown_offset = b"\1" + entry.location[1:]
     entry = replace(entry, kind=TABLE_DATA, section=DATA, has_data=1, copy=b"select;", location=unknown_offset)
     return entry, b"\1" + _integer(entry.id) + _integer(0)
+
+
+def list_items(statement: str) -> Iterator[str]:
+    """Yield the comma-separated items inside the first pair of parentheses."""
+    depth, item = 0, ""
+    for token in _TOKEN.findall(statement):
+        if depth == 1 and token in (",", ")"):
+            yield item
+            if token == ")":  # noqa: S105 - not a secret
+                return
+            item = ""
+            continue
+        item += token if depth else ""
+        depth += {"(": 1, ")": -1}.get(token, 0)
+
+
+def split_expressions(definition: str) -> tuple[str, dict[str, str]]:
+    """Return a table's definition without defaults and checks, and the statements that add them, by description."""
+    table = _CREATE_TABLE.match(definition)
+    if table is None:
+        return definition, {}
+    items, columns, statements = list(list_items(definition)), [], {}
+    for item in map(str.strip, items):
+        if item.startswith("CONSTRAINT "):
+            name = item.removeprefix("CONSTRAINT ").partition(" CHECK ")[0]
+            statements[f"constraint {name} of {table[1]}"] = f"ALTER TABLE {table[1]} ADD {item};"
+        elif column := _COLUMN_DEFAULT.fullmatch(item):
+            name, kind, default, options = column.groups()
+            columns.append(f"{name} {kind}{options}")
+            statements[f"default of {table[1]}.{name}"] = f"ALTER TABLE {table[1]} ALTER {name} SET DEFAULT {default};"
+        else:
+            columns.append(item)
+    return table[0] + ", ".join(columns) + definition[table.end() + len(",".join(items)) :], statements
 
 
 def _integer(value: int) -> bytes:
@@ -220,7 +259,9 @@ class DumpReader:
             storage=_string(self._string()) + self._take(_INT_BYTES if version >= (1, 16) else 0),
             owner=self._string(),
             # The first string is the obsolete "with OIDs".
-            dependencies=tuple(int(text) for text in iter(self._string, None) if text.isdigit() and len(text) <= _MAX_ID_DIGITS),
+            dependencies=tuple(
+                int(text) for text in iter(self._string, None) if text.isdigit() and len(text) <= _MAX_ID_DIGITS
+            ),
             location=_string(self._string()) if offset_bytes is None else self._take(1 + offset_bytes),
         )
 

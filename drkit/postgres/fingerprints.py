@@ -62,7 +62,11 @@ _CANONICAL_SETTINGS = (
 _BATCH = 50
 """Relations per query."""
 
-_FORCED_ROW_SECURITY = "select oid::regclass::text from pg_class where relforcerowsecurity and row_security_active(oid)"
+_MAKE_READABLE = """
+select format('alter table %s no force row level security', oid::regclass) from pg_class
+ where relforcerowsecurity and row_security_active(oid)
+union all select format('grant select on %s to current_user', oid::regclass) from pg_class
+ where relkind in ('r', 'S') and pg_has_role(relowner, 'usage') and not has_table_privilege(oid, 'select')"""
 
 
 _VIEWS = f"""
@@ -162,9 +166,9 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
     content = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
     session.execute(set_statement(details["session"], local=False))
-    secured = session.execute(_FORCED_ROW_SECURITY).fetchall()
+    secured = session.execute(_MAKE_READABLE).fetchall()
     if secured:  # a transaction keeps all its locks, so it is avoided otherwise
-        session.execute("begin;" + ";".join(f"alter table {name} no force row level security" for (name,) in secured))
+        session.execute("begin;" + ";".join(statement for (statement,) in secured))
     actual = {**take_fingerprint(session, content=content, original=details), **read_sequences(session)}
     if secured:
         session.execute("rollback")

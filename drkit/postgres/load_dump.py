@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.postgres import pg_restore
-from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA
+from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA, split_expressions
 from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import quote_identifier, quote_literal, split_identifiers, try_statement
 
@@ -31,13 +31,20 @@ _PRIVILEGES = ("ACL", "DEFAULT ACL")
 """Restored last, because an owner may have revoked their own."""
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
-_EVALUATING_TABLE = re.compile(rb"GENERATED ALWAYS AS \(|\nPARTITION BY ")
+_WITH_EXPRESSIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT", "TRIGGER", "POLICY", "RULE", "FUNCTION")
+_NEEDS_SETTINGS = re.compile(rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S")
+"""The last four use an operator that pg_dump cannot qualify. Without a search path, citext would compare as text."""
+_GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
+_READS_A_TABLE = re.compile(rb" IMMUTABLE\b.*\b(?i:from)\b", re.DOTALL)
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
 _COLLATIONS = """select quote_ident(collname) from pg_collation
  where collnamespace = 'pg_catalog'::regnamespace
    and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
+_DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
+ where datname = current_database()"""
+_MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
 _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
@@ -61,6 +68,17 @@ select format('check constraint %I of %s', conname, name), format('ALTER %s DROP
            strpos({reason}, '"' || conname || '"') > 0
            or contypid in (select atttypid from pg_attribute join members on attrelid = members.oid)))
  order by depth desc"""
+_NOT_NULL_CONSTRAINTS = """
+select format('NOT NULL of %s.%I', attrelid::regclass, attname), command || ' DROP NOT NULL',
+       command || ' SET NOT NULL;', ''
+  from pg_attribute join members on attrelid = members.oid join pg_class c on c.oid = attrelid,
+       format('ALTER TABLE %s ALTER %I', attrelid::regclass, attname) as command
+ where attnotnull and attgenerated = '' and (depth = 0 or relkind = 'p')
+   and starts_with({reason}, 'null value in column "' || attname || '"')
+union all
+select format('NOT NULL of domain %s', oid::regtype), command || ' DROP NOT NULL', command || ' SET NOT NULL;', ''
+  from pg_type, format('ALTER DOMAIN %s', oid::regtype) as command
+ where typnotnull and strpos(replace({reason}, '"', ''), typname || ' does not allow null values') > 0"""
 _GENERATED_COLUMNS = """
 select format('values of generated column %s.%I', attrelid::regclass, attname),
        format('ALTER TABLE %s ALTER %I DROP EXPRESSION, ALTER %2$I DROP NOT NULL', attrelid::regclass, attname),
@@ -126,6 +144,8 @@ class DumpLoad:
 
     def try_in_transaction(self) -> bool:
         """Load everything or nothing, and return whether PostgreSQL accepted it."""
+        if self._late_tables():
+            return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
         entries = [self._adapt(entry) for entry in self._toc.entries]
@@ -140,17 +160,21 @@ class DumpLoad:
         prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
-        self._report(self._run([entry for entry in entries if entry.id not in skipped]))
+        errors = self._run([entry for entry in entries if entry.id not in skipped])
+        self._report(self._recreate_refused_tables(self._replace_missing_locales(errors)))
 
     def fill_tables(self, *, jobs: int) -> None:
         """Restore the rows and everything that follows them."""
-        data = self._section(DATA)
+        late_tables = self._late_tables()
+        late = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
+        data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
         if self._dump.is_directory:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
-        self._report(self._reload_refused_rows(self._run(data)))
+        self._report(self._reload_refused_rows([*self._run(data), *self._run(late)]))
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
-        self._report(self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)]))
+        errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
+        self._report(self._refresh_refused_views(errors))
 
     def drop_objects(self, *, since: int) -> None:
         """Drop the dump's objects. Extensions stay, because an administrator may have prepared them.
@@ -185,7 +209,7 @@ class DumpLoad:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
         if entry.kind == TABLE_DATA:
             return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
-        if entry.kind in _EVALUATING or (entry.kind == "TABLE" and _EVALUATING_TABLE.search(entry.definition)):
+        if entry.kind in _EVALUATING or (entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)):
             return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _EMPTY_PATH)
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
@@ -202,7 +226,7 @@ class DumpLoad:
         name = self._toc.text(match[1])
         if not name or name in self._collations:
             return match[0]
-        warning = f"collation {name} is not available; the database's default is used, which may sort differently"
+        warning = _MISSING_COLLATION.format(name=name)
         if warning not in self.result.warnings:
             self.result.warnings.append(warning)
         return b' COLLATE pg_catalog."default"'
@@ -240,6 +264,67 @@ class DumpLoad:
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
 
+    def _late_tables(self) -> set[tuple[str, ...]]:
+        """Return the tables whose generated columns may read other tables, and would silently find them empty."""
+        entries = self._toc.entries
+        if not any(entry.kind == "FUNCTION" and _READS_A_TABLE.search(entry.definition) for entry in entries):
+            return set()
+        tables = (entry for entry in entries if entry.kind == "TABLE")
+        return {self._toc.name(entry) for entry in tables if _GENERATED_BY_FUNCTION.search(entry.definition)}
+
+    def _replace_missing_locales(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Give refused collations the database's locale, repeat what needed them, and return the remaining errors."""
+        entries = {entry.id: entry for entry in map(self._entry, errors) if entry}
+        missing = [
+            entry
+            for error in errors
+            if (entry := self._entry(error)) and entry.kind == "COLLATION" and "could not create locale" in error.reason
+        ]
+        for entry in missing:
+            name = ".".join(map(quote_identifier, self._toc.name(entry)))
+            ((locale,),) = self._session.execute(_DATABASE_LOCALE)
+            entries[entry.id] = replace(entry, definition=self._toc.encode(f"CREATE COLLATION {name} ({locale});"))
+            self.result.warnings.append(_MISSING_COLLATION.format(name=name))
+        return self._repeat(list(entries.values()), errors) if missing else errors
+
+    def _repeat(self, entries: Sequence[TocEntry], errors: list[RestoreError]) -> list[RestoreError]:
+        """Run the refused entries again, and the refused statements that belong to no entry, such as OWNER TO."""
+        remaining = self._run(entries)
+        repeated = {error.statement for error in remaining}
+        others = [error for error in errors if error.entry_id is None and error.statement not in repeated]
+        return remaining + [
+            error for error in others if not error.statement or try_statement(self._session, error.statement)
+        ]
+
+    def _recreate_refused_tables(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Add the defaults and checks of refused tables one by one, to save the rows. Return the remaining errors."""
+        entries, expressions = [], []
+        for entry in filter(None, map(self._entry, errors)):
+            definition, statements = split_expressions(self._toc.text(entry.definition))
+            entries.append(replace(entry, definition=self._toc.encode(definition)) if statements else entry)
+            expressions += [(entry, name, statement) for name, statement in statements.items()]
+        if not expressions:
+            return errors
+        remaining = self._repeat(entries, errors)
+        refused_ids = {error.entry_id for error in remaining}
+        for entry, name, statement in expressions:
+            if entry.id not in refused_ids:
+                self._restore_obstacle(RowObstacle(name=name, add=statement, comment="", generation_error=""), entry)
+        return remaining
+
+    def _refresh_refused_views(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Repeat what ran too early: pg_dump does not see that a function reads a materialized view."""
+        while True:
+            early = [error for error in errors if error.entry_id and error.reason.endswith("has not been populated")]
+            remaining = self._run([entry for error in early if (entry := self._entry(error))])
+            errors = [*(error for error in errors if error not in early), *remaining]
+            if len(remaining) >= len(early):
+                return errors
+
+    def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
+        if failure := restore_obstacle(self._session, obstacle, self._settings(entry)):
+            self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
+
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Reload refused tables without the definitions that rejected their rows, and return the remaining errors."""
         row_errors = [error for error in errors if (entry := self._entry(error)) and entry.kind == TABLE_DATA]
@@ -262,8 +347,7 @@ class DumpLoad:
             previous, row_errors = row_errors, self._run([entry for entry, _ in refused])
             progress = bool(obstacles) or len(row_errors) < len(previous)
         for obstacle, entry in reversed(removed):
-            if failure := restore_obstacle(self._session, obstacle, self._settings(entry)):
-                self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
+            self._restore_obstacle(obstacle, entry)
         return [*row_errors, *others]
 
     def _report(self, errors: Sequence[RestoreError]) -> None:
@@ -312,14 +396,16 @@ class RowObstacle:
 
 
 def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, last_resort: bool) -> list[RowObstacle]:
-    """Drop the check constraints of a table and of its domains, and return them in the order of their removal.
+    """Drop the check or NOT NULL constraints of a table and of its domains, and return them in that order.
 
     Args:
         table: its schema and name.
         reason: the error with which its rows were refused.
         last_resort: turn its generated columns into empty ordinary columns instead.
     """
-    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else _CHECK_CONSTRAINTS)).format(
+    is_about_null = reason.startswith("null value in column") or reason.endswith("does not allow null values")
+    constraints = _NOT_NULL_CONSTRAINTS if is_about_null else _CHECK_CONSTRAINTS
+    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else constraints)).format(
         table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
     )
     return [
@@ -338,7 +424,8 @@ def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: s
     reason = try_statement(session, obstacle.add)
     session.execute("rollback" if reason else "commit")
     validation = reason and add_not_valid(session, obstacle.add)
-    try_statement(session, obstacle.comment)
+    if obstacle.comment:
+        try_statement(session, obstacle.comment)
     if validation:
         return f"{reason} (added as NOT VALID)", validation
     return (reason, obstacle.add) if reason else None

@@ -55,7 +55,8 @@ _CONTENTION = re.compile(
 )
 """Errors of the server that smaller transactions or a single session may avoid."""
 _SERVER_FAILURE = re.compile(
-    _ERROR_START + r"(FATAL:|PANIC:|server closed the|no connection to|connection not open|SSL |could not (send|receive)"
+    _ERROR_START
+    + r"(FATAL:|PANIC:|server closed the|no connection to|connection not open|SSL |could not (send|receive)"
     r"|ERROR:  (out of memory|canceling statement|terminating |temporary file size exceeds|invalid page in"
     r"|parallel worker failed|lost connection to parallel|database is not accepting|too many dynamic shared"
     r"|cannot execute [A-Z ]+ (in a read-only transaction|during recovery)"

@@ -218,7 +218,9 @@ class PodDatabase:
     def pg_restore(self, major: int) -> PodPgRestore:  # noqa: ARG002 - the pod has one version
         return PodPgRestore(
             start=lambda argv: self._execute(argv, stdin=True),
-            program=self._client_command(*pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS, **MESSAGE_ENVIRONMENT),
+            program=self._client_command(
+                *pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS, **MESSAGE_ENVIRONMENT
+            ),
             label=f"pg_restore in {self.address}",
         )
 

@@ -41,10 +41,10 @@ _MAX_ROW_BYTES = 2**30
 MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
 _SERVER_FAILURES = ("08", "25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
-"""Connections, demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. Extensions use XX000 for bad input."""
+"""Connections, demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. XX000 often means bad input."""
 _QUOTED = re.compile(r"""\b[Ee]'(?:[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
 _PSQL_HAZARD = re.compile(r"""[\\'"$;]|--|/\*|:(LAST_ERROR|DBNAME)""")
-"""Outside quotes, these could make psql run a meta-command or wait for more input. PostgreSQL never prints them there."""
+"""Outside quotes, these could make psql run a meta-command or wait for more input. pg_dump never prints them."""
 _IDENTIFIER = re.compile(r'"((?:[^"]|"")*)"|([^\s.,"]+)')
 _QUERY_KEYWORDS = ("select", "with", "values", "table")
 
@@ -164,7 +164,11 @@ def try_statement(session: SqlSession, statement: str) -> str:
     try:
         session.execute(statement)
     except StatementFailed as error:
-        if not error.sqlstate or error.sqlstate.startswith(_SERVER_FAILURES) or error.reason.startswith("tuple concurrently"):
+        if (
+            not error.sqlstate
+            or error.sqlstate.startswith(_SERVER_FAILURES)
+            or error.reason.startswith("tuple concurrently")
+        ):
             raise
         return error.reason or error.sqlstate
     return ""

@@ -221,7 +221,7 @@ def list_required_roles(session: SqlSession) -> list[str]:
     """Return the roles in the database's ownerships, privileges and policies, and their members.
 
     A login role may have all its privileges through membership. The bootstrap superuser is always included, because
-    PostgreSQL records no dependencies on it.
+    PostgreSQL records no dependencies on it. If a column can hold roles, all are included.
     """
     rows = session.execute(
         """with recursive needed (oid) as (
@@ -231,6 +231,9 @@ def list_required_roles(session: SqlSession) -> list[str]:
                   and (d.dbid = (select oid from pg_catalog.pg_database where datname = current_database())
                        or d.classid = 'pg_catalog.pg_database'::regclass
                           and d.objid = (select oid from pg_catalog.pg_database where datname = current_database()))
+               union select oid from pg_catalog.pg_roles where rolname !~ '^pg_' and exists (
+                   select from pg_catalog.pg_attribute
+                    where attrelid > 16383 and atttypid = any ('{regrole,regrole[],aclitem,aclitem[]}'::regtype[]))
                union select m.member from pg_catalog.pg_auth_members m join needed on m.roleid = needed.oid
            )
            select rolname from pg_catalog.pg_roles join needed using (oid) order by 1"""

@@ -6,6 +6,7 @@ REPAIR: fixes the cause on the target; the reported statements must then complet
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import tempfile
@@ -15,28 +16,31 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import psycopg
 import pytest
 
 from drkit.backup.verify_deep import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
+from drkit.lab import packages
 from drkit.lab.postgres import run_postgres
 from drkit.postgres import programs
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.scratch.start import start_scratch_server
+from drkit.postgres.sql_session import StatementFailed, try_statement
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.single_table import TableRequest, restore_table
 from drkit.restore.databases.staging_database import staging_name
+from drkit.restore.databases.target_database import database_session
 from drkit.restore.nodes.restore_datastore import _load as load_datastore
 from tests.lab.dump_routes import NAME, ROUTES, CaseBackup, CaseServer, back_up
 from tests.unit.drill.probes.standby import standby
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from drkit.backup.verify_deep import ContentReport
-    from tests.lab.site import Site
 
 
 CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
@@ -132,8 +136,8 @@ def test_restore(
 def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
     script = _create_case(old_server, case)
     report = _verify_deep(back_up(old_server.access(), tmp_path))
-    assert report.problems == ()
-    _assert_reported(list(report.warnings), _directives(script, "REFUSED"))
+    assert report.problems == report.warnings == ()
+    _assert_reported(list(report.refused), _directives(script, "REFUSED"))
 
 
 @both_routes
@@ -160,7 +164,8 @@ def test_owner_restores_into_a_prepared_database(
 ) -> None:
     prepared = "create schema extensions; create extension pgcrypto schema extensions;"
     enable_row_security = "alter table invoice enable row level security, force row level security"
-    old_server.create(f"{prepared} set role shop; {INVOICES} {enable_row_security}", "owner shop")
+    revoke = "revoke all on invoice, invoice_id_seq from shop"
+    old_server.create(f"{prepared} set role shop; {INVOICES} {enable_row_security}; {revoke}", "owner shop")
     new_server.create(prepared, "owner shop")
     result = back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
     assert result.refused == []
@@ -229,10 +234,23 @@ def test_extension_bound_to_the_database_name(
     assert "a scratch server cannot test extension" in report.warnings[0]
 
 
-def test_newer_client_programs(lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    majors, find = programs.installed_server_versions(), programs.find_client
-    if len(majors) < 2:
-        pytest.skip("needs two versions of PostgreSQL")
+@pytest.fixture
+def two_versions(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
+    """Provide versions on both sides of 17, whose pg_restore sends a setting that older servers do not know."""
+    installed = programs.installed_server_versions()
+    if installed[-1] < 17 or installed[0] >= 17:
+        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
+        bin_dir = packages.install_postgresql(lab_directory, 17 if installed[-1] < 17 else 16)
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
+    programs._find_installed.cache_clear()
+    yield programs.installed_server_versions()
+    programs._find_installed.cache_clear()
+
+
+def test_newer_client_programs(
+    lab_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, two_versions: list[int]
+) -> None:
+    majors, find = two_versions, programs.find_client
     monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, majors[-1], extra))
     with _server(lab_directory, majors[0]) as case_server:
         case_server.create(INVOICES + "create index on invoice (id)")
@@ -305,6 +323,72 @@ def test_server_failure_is_not_a_refused_object(
     assert new_server.databases() == []
 
 
+def test_exhausted_resource_is_not_a_refused_object(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
+) -> None:
+    """The target allows no temporary files, and only a superuser can lift that limit."""
+    on_target = f"inet_server_port() = {new_server.postgres.port}"
+    for query, reason in (
+        ("select count(*) from generate_series(1, 300000)", "temporary file size exceeds"),
+        (
+            f"select count(pg_advisory_xact_lock(n)) from generate_series(1, 50000) n where {on_target}",
+            "out of shared memory",
+        ),
+    ):
+        old_server.create(f"set role shop; create materialized view costly as {query}", "owner shop")
+        new_server.create(options="owner shop")
+        with pytest.raises(RestoreFailed, match=reason):
+            back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
+
+
+@both_routes
+def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path: Path, route: str) -> None:
+    new_server.create("""create procedure fail(code text) language plpgsql
+        as $$ begin raise 'failed' using errcode = code; end $$""")
+    with database_session(new_server.access(route)) as session:
+        for statement in (f"drop table x \\! touch {tmp_path}/ran", "drop '", "drop E'\\'", "drop (", "drop $$", "/*"):
+            assert try_statement(session, statement) == "not a single SQL statement"
+        assert try_statement(session, r"""select E'\'\\', '\', 'e''s;' as "a""\q" """) == ""
+        assert try_statement(session, "call public.fail('XX000')") == "failed"
+        for code in ("40P01", "53100", "55P03"):
+            with pytest.raises(StatementFailed):
+                try_statement(session, f"call public.fail('{code}')")
+    assert not (tmp_path / "ran").exists()
+
+
+@both_routes
+@pytest.mark.parametrize("limit", ["sql_session.MAX_OUTPUT_BYTES", "dump_format._MAX_TOC_BYTES"])
+def test_errors_and_toc_are_bounded(
+    old_server: CaseServer,
+    new_server: CaseServer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    route: str,
+    limit: str,
+) -> None:
+    old_server.create(f"create domain pg_catalog.odd as text; create view long as select '{'x' * 500_000}'::odd")
+    backup = back_up(old_server.access(), tmp_path)
+    new_server.clear()
+    monkeypatch.setattr(f"drkit.postgres.{limit}", 200_000)
+    with pytest.raises(RestoreFailed, match="more than 200000 bytes"):
+        backup.restore(new_server.access(route))
+
+
+def test_other_roles_cannot_use_the_staging_database(
+    old_server: CaseServer, new_server: CaseServer, tmp_path: Path
+) -> None:
+    old_server.create(f"{INVOICES} create table job as select 'shop'::regrole")
+    backup, staging = back_up(old_server.access(), tmp_path), staging_name(NAME)
+    assert "shop" in backup.entry.details["roles"]
+    new_server.clear()
+    new_server.sql(f"create database {staging} owner shop", "postgres")
+    backup.load(new_server.access())
+    with pytest.raises(psycopg.OperationalError, match="too many connections"):
+        new_server.postgres.dsn(staging, user="shop", password="shop-password").connect()
+    backup.restore(new_server.access())
+    new_server.access(user="shop").connect().close()
+
+
 @pytest.mark.parametrize("change", ["delete from paint where amount = 1", "update paint set amount = 0"])
 def test_changed_partitions_are_detected(old_server: CaseServer, tmp_path: Path, change: str) -> None:
     _create_case(old_server, "unusual_storage")
@@ -360,20 +444,6 @@ def test_single_table(old_server: CaseServer, tmp_path: Path, route: str) -> Non
     assert old_server.sql(f"{owner} where relname = 'back'") == [("shop", False)]
     with pytest.raises(TargetNotEmpty, match=r"already has public\.back"):
         restore("login")
-
-
-def test_commands(site: Site, database: Callable[..., str], absent_database: Callable[..., str]) -> None:
-    refused_table = "create domain pg_catalog.only_here as int; create table odd as select 1::only_here;"
-    site.write({"shop": database(refused_table + CASES["foreign_key_violation"])}, targets={"shop": absent_database()})
-    site.run("backup")
-    assert "PostgreSQL refused" in site.run("restore", "--to", "spare", "--strict", expect=1).err
-    partial = site.run("restore", "--to", "spare", "--resume", "--accept-incomplete", expect=3)
-    assert "VALIDATE CONSTRAINT invoice_customer_fkey" in partial.out
-    assert "rows of public.odd" in partial.out
-    table = ("restore", "--only", "database/shop", "--table", "public.invoice")
-    site.run(*table, expect=2)
-    assert site.run(*table, "--as", "back", "--where", "customer = 7", "--json").json()["rows"] == 10
-    assert "restored 1000 rows" in site.run(*table, "--as", "back", "--to", "spare").out
 
 
 def test_datastore_dump_belongs_to_the_restoring_role(

@@ -59,6 +59,8 @@ _FORWARDED_VARIABLES = (
     "PGUSER",
     "PGDATABASE",
     "PGOPTIONS",
+    "PG_COLOR",
+    "PG_COLORS",
     "PGTZ",
     "PGCONNECT_TIMEOUT",
     "LANG",

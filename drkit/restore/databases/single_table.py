@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.points.archive_reader import open_stored_dump
-from drkit.postgres.dump_format import TABLE_DATA
+from drkit.postgres.dump_format import TABLE_DATA, list_items
 from drkit.postgres.programs import client_major
 from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
 from drkit.restore.databases.target_database import current_server, database_session, fetch_one, server_major
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.dump_format import Toc, TocEntry
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 _TEMP_TABLE = "pg_temp.drkit_rows"
 _MAX_NAME_BYTES = 63
 _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
-_TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
 # pg_dump prints keywords in upper case, and quotes names that are not in lower case.
 _COLUMN = re.compile(r'((?:"[^"]*")+|[^\sA-Z]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)(GENERATED .*)?', re.DOTALL)
 
@@ -142,21 +141,7 @@ def _columns(toc: Toc, table: TocEntry) -> dict[str, str]:
     for parent in toc.entries:  # a table's definition omits the columns of its parents, or of its type
         if parent.id in table.dependencies and parent.kind == kind and (kind == "TYPE" or "\nINHERITS" in definition):
             columns |= _columns(toc, parent)
-    for item in _list_items(definition):
+    for item in list_items(definition):
         if column := _COLUMN.match(item.strip()):
             columns[column[1]] = column[2] + (column[3] or "")
     return columns
-
-
-def _list_items(statement: str) -> Iterator[str]:
-    """Yield the comma-separated items inside the first pair of parentheses."""
-    depth, item = 0, ""
-    for token in _TOKEN.findall(statement):
-        if depth == 1 and token in (",", ")"):
-            yield item
-            if token == ")":  # noqa: S105 - not a secret
-                return
-            item = ""
-            continue
-        item += token if depth else ""
-        depth += {"(": 1, ")": -1}.get(token, 0)
