@@ -129,7 +129,7 @@ class LocalPgRestore:
                     write_all(child.stdin.fileno(), memoryview(block))
             child.stdin.close()
             stderr = errors.result()
-            return child.wait(), stderr
+            return child.wait(), indent_imitations(stderr)
 
 
 def _read_errors(descriptor: int, terminate: Callable[[], None]) -> bytes:
@@ -213,7 +213,7 @@ class StoredDump:
             _drain(data)
         else:
             status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
-        text = _indent_imitations(self.toc.text(stderr))
+        text = self.toc.text(stderr)
         has_fallback = parallel or "--single-transaction" in options
         if status not in (0, 1) or _SERVER_FAILURE.search(text) or (not has_fallback and _CONTENTION.search(text)):
             raise restore_error(status, text)
@@ -239,12 +239,12 @@ class StoredDump:
         require_completed(status, stderr)
 
 
-def _indent_imitations(stderr: str) -> str:
+def indent_imitations(stderr: bytes) -> bytes:
     """Remove the colors, so that only pg_restore's own messages start a line with its name."""
-    color = f"\x1b[{_COLOR}m"
+    color = f"\x1b[{_COLOR}m".encode()
     if color not in stderr:
         return stderr
-    return stderr.replace("\npg_restore: ", "\n pg_restore: ").replace(color, "").replace("\x1b[0m", "")
+    return stderr.replace(b"\npg_restore: ", b"\n pg_restore: ").replace(color, b"").replace(b"\x1b[0m", b"")
 
 
 def _drain(blocks: Iterable[bytes]) -> None:

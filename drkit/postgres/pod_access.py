@@ -20,7 +20,7 @@ from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import sql_session
 from drkit.postgres.connection import APPLICATION_NAME, SAFE_SETTINGS
 from drkit.postgres.database_access import CUSTOM_FORMAT
-from drkit.postgres.pg_restore import MESSAGE_ENVIRONMENT, SESSION_OPTIONS, pg_restore_command
+from drkit.postgres.pg_restore import MESSAGE_ENVIRONMENT, SESSION_OPTIONS, indent_imitations, pg_restore_command
 from drkit.postgres.roles import Globals
 from drkit.postgres.sql_session import StatementFailed
 
@@ -83,7 +83,7 @@ class PodPgRestore:
                 status, _, stderr = self._read_trailer(running, marker.encode()).partition(b"\n")
         except SourceFailed as error:
             raise RestoreFailed(error.message, error.hint, transient=error.transient) from error
-        return int(status), stderr
+        return int(status), indent_imitations(stderr)
 
     def _read_trailer(self, running: PodProcess, marker: bytes) -> bytes:
         output = bytearray()
