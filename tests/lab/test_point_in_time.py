@@ -409,6 +409,14 @@ def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Sho
         session.execute(f"select pg_read_file('{shop.home.parent}/secret')")
 
 
+def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    window = recovery_windows(shop.records())[0]
+    base = window.base.model_copy(update={"server": window.base.server.model_copy(update={"image": scratch_image})})
+    with recover(shop.archive, replace(window, base=base), None) as server:
+        assert server.scratch.client("pg_dump")[0] == "docker"
+
+
 def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.site.config.write_text(f"{shop.site.config.read_text()}postgresql: {{scratch_image: '{scratch_image}'}}\n")
     shop.archive = replace(shop.archive, config=load_config(shop.site.config))
