@@ -412,7 +412,8 @@ def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Sho
 def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> None:
     back_up_stream(shop.archive, shop.stream)
     window = recovery_windows(shop.records())[0]
-    base = window.base.model_copy(update={"server": window.base.server.model_copy(update={"image": scratch_image})})
+    image = scratch_image.format(major=shop.server.major)
+    base = window.base.model_copy(update={"server": window.base.server.model_copy(update={"image": image})})
     with recover(shop.archive, replace(window, base=base), None) as server:
         assert server.scratch.client("pg_dump")[0] == "docker"
 
