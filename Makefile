@@ -12,9 +12,10 @@ help: ## show this list
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@tools/setup
-	@$(PYTHON_ENV)/python -m compileall -q drkit
+	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit .venv/lib || true # some packages ship files that are not valid Python
 
-demo: setup ## back up a cluster in containers, destroy it and restore it
+demo: ## back up a cluster in containers, destroy it and restore it
+	@tools/setup
 	@if tools/engine; then \
 		$(PYTHON_ENV)/python -m demo cluster; \
 	else \

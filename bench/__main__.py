@@ -119,7 +119,7 @@ def _run_benchmarks(
         "points": lambda: listings.measure(testbed, results, scale.rounds, scale.archives),
         "manifests": lambda: manifest_export.measure(testbed, results, scale.rounds, *scale.objects),
         "apply": lambda: manifest_apply.measure(testbed, results, scale.rounds, *scale.objects),
-        "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds),
+        "cluster": lambda: cluster_backup.measure(testbed, results, scale.rounds, baseline),
         "rebuild": lambda: cluster_restore.measure(testbed, results, scale.rounds),
         "probes": lambda: probes.measure(testbed, results, scale.rounds, scale.probe_seconds),
     }

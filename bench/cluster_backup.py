@@ -11,6 +11,7 @@ from bench.figures import MEGABYTES, Figure
 from bench.labs import DRKIT, temporary_lab
 from bench.meter import Program
 from drkit.common.errors import DrkitError
+from drkit.lab.generated_files import APPEND_KEY, FULL_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,26 +21,44 @@ if TYPE_CHECKING:
 
 
 FIRST, AGAIN = "first full backup", "repeat full backup"
-_TARGET_SECONDS = 15.0
+_TARGET_SECONDS = 10.0
+_BASELINE = "baseline"
 
 
-def measure(testbed: Testbed, results: Results, rounds: int) -> None:
-    """Back up the cluster once into empty repositories, then ``rounds`` more times."""
+def measure(testbed: Testbed, results: Results, rounds: int, baseline: Path | None = None) -> None:
+    """Back up the cluster once into empty repositories, then ``rounds`` more times, in turns with ``baseline``."""
     with temporary_lab(testbed, "--workload") as status:
-        config = Path(status["config"])
-        env = {**testbed.environment("cluster"), "PATH": os.environ["PATH"]}
-        backup = Program([DRKIT, "backup", "--config", str(config), "--json"], env)
-        for case in (FIRST, *[AGAIN] * rounds):
+        measure_lab(testbed, results, rounds, baseline, Path(status["config"]))
+
+
+def measure_lab(testbed: Testbed, results: Results, rounds: int, baseline: Path | None, config: Path) -> None:
+    """Measure the backups of a running lab."""
+    tools = [("drkit", DRKIT), *([(_BASELINE, str(baseline.absolute()))] if baseline else [])]
+    backups = [(tool, _prepare_backup(testbed, config, tool, program)) for tool, program in tools]
+    for case in (FIRST, *[AGAIN] * rounds):
+        for tool, backup in backups:
             measured = testbed.meter.run([(backup,)], config.parent)
             if not json.loads(measured.output)["complete"]:
                 raise DrkitError("the recovery point is not complete")
-            results.add(case, "drkit", measured)
+            results.add(case, tool, measured)
+        backups.reverse()
+
+
+def _prepare_backup(testbed: Testbed, lab_config: Path, tool: str, program: str) -> Program:
+    """Give a tool its own repositories, signing key and state, because versions may store different formats."""
+    text = lab_config.read_text(encoding="utf-8").replace("/./k3s-", f"/./{tool}-").replace(APPEND_KEY, FULL_KEY)
+    config = lab_config.with_name(f"bench-{tool}.yaml")
+    config.write_text(text.replace("signing.key", f"{tool}.key"), encoding="utf-8")
+    env = {**testbed.environment(f"cluster-{tool}"), "PATH": os.environ["PATH"]}
+    return Program([program, "backup", "--config", str(config), "--json"], env)
 
 
 def figures(results: Results) -> Sequence[Figure]:
     """Return the durations and the peak memory."""
     peaks = [run.own_peak / 1e6 for run in results.runs(AGAIN, "drkit")]
     return [
+        *results.ratio(FIRST, "drkit", _BASELINE, title="full cluster, first backup: drkit / baseline"),
+        *results.ratio(AGAIN, "drkit", _BASELINE, title="full cluster, repeat backup: drkit / baseline"),
         *results.times(FIRST, "drkit", title="full cluster, first backup"),
         *results.times(AGAIN, "drkit", title="full cluster, repeat backup", target=_TARGET_SECONDS),
         *([Figure("full cluster, repeat backup: peak memory", MEGABYTES, peaks)] if peaks else []),

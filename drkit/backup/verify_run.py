@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import threading
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.backup import verify_results
@@ -16,6 +19,7 @@ from drkit.backup.verify_deep import (
     verify_contents,
 )
 from drkit.backup.verify_results import VerifyResult, VerifyResults
+from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
@@ -31,7 +35,7 @@ from drkit.postgres.scratch import start
 from drkit.vault.vault import unconfigured_vault_error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from drkit.backup.verify_deep import ContentReport
@@ -46,6 +50,10 @@ if TYPE_CHECKING:
     from drkit.points.signing import Verifier
     from drkit.postgres.scratch.server import ScratchServer
     from drkit.vault.vault import Vault
+
+
+_PARALLEL_READS = 3
+"""Starting Borg takes longer than reading most archives."""
 
 
 class VerifyRun:
@@ -208,9 +216,8 @@ class VerifyRun:
         descriptor = self._check_descriptor(point, bypass_cache=True)
         present = {(copy.name, copy.vault) for copy in point.copies if copy.vault in self._selected_vaults}
         if descriptor is not None:
-            for source in descriptor.sources:
-                if (source.name, source.vault) in present:
-                    self._read_archive(point, source, descriptor.label(source))
+            sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
+            self._read_archives(point, sources, descriptor.label)
         intact = [copy for copy in point.copies if self._intact.get((copy.vault, copy.archive))]
         if (
             not self._report_unconfigured_vaults(point.sources)
@@ -261,9 +268,8 @@ class VerifyRun:
         with self._collect_or_skip(f"descriptor of {point.id} in vault {vault}") as messages:
             messages.extend(self._descriptor_read_errors(point, [vault]))
             sources = open_descriptor(point, self._vaults, self._verifier).sources
-        for source in sources:
-            if source.vault == vault and source.archive in unread:
-                self._read_archive(point, source, f"{source.name} of {point.id} in vault {vault}")
+        due = [source for source in sources if source.vault == vault and source.archive in unread]
+        self._read_archives(point, due, lambda source: f"{source.name} of {point.id} in vault {vault}")
         if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect_vaults:
             self._store_verification(point, READ, point.copies_in(vault), point.vaults.keys() & {vault})
 
@@ -282,9 +288,36 @@ class VerifyRun:
         self.access_errors += [unconfigured_vault_error(vault, ", ".join(names)) for vault, names in absent.items()]
         return bool(absent)
 
-    def _read_archive(self, point: Point, source: SourceEntry, label: str) -> None:
-        with self._track_read(point, source, label), self._reporter.task(label) as task:
-            stream_archive(self._vaults[source.vault], source, discard, task)
+    def _read_archives(self, point: Point, sources: Sequence[SourceEntry], label: Callable[[SourceEntry], str]) -> None:
+        """Read archives concurrently, and collect the findings in their order."""
+        if not sources:
+            return
+        vaults = ", ".join(sorted({source.vault for source in sources}))
+        done, total = [0] * len(sources), sum(source.size for source in sources)
+        abandoned = threading.Event()
+
+        def count(index: int, block: bytes) -> None:
+            if abandoned.is_set():
+                raise CancelledError
+            done[index] += len(block)
+            task.update(sum(done), total)
+
+        with self._reporter.task(f"reading {point.id} in vault {vaults}") as task:
+            pool = ThreadPoolExecutor(_PARALLEL_READS, "verify")
+            try:
+                reads = [
+                    pool.submit(stream_archive, self._vaults[source.vault], source, partial(count, index))
+                    for index, source in enumerate(sources)
+                ]
+                for source, read in zip(sources, reads, strict=True):
+                    with self._track_read(point, source, label(source)):
+                        read.result()
+            except KeyboardInterrupt:
+                process.stop_all()
+                raise
+            finally:
+                abandoned.set()
+                pool.shutdown(cancel_futures=True)
 
     @contextmanager
     def _track_read(self, point: Point, source: SourceEntry, label: str) -> Iterator[list[str]]:

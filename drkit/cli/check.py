@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,11 +12,16 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     indent_lines,
+    is_verbose,
     print_lines,
     show_json,
 )
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
+
+if TYPE_CHECKING:
+    from drkit.cli.checks.runner import CheckResult
+
 
 _STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "failed": "FAILED", "skipped": "skipped"}
 _INDENT = 9
@@ -63,11 +68,19 @@ def check(
     if as_json:
         show_json({"ok": all(result.ok for result in results), "checks": [result.as_json() for result in results]})
     else:
-        for result in results:
+        _print_results(results, brief=not (targets or is_verbose()))
+    failed = [result for result in results if not result.ok]
+    if failed:
+        raise typer.Exit(failed[0].exit_code)
+
+
+def _print_results(results: list[CheckResult], *, brief: bool) -> None:
+    passed = [result for result in results if brief and result.status == "ok" and not result.hint]
+    if passed:
+        print(f"{'ok':<{_INDENT}}{len(passed)} of {len(results)} checks; --verbose lists them")
+    for result in results:
+        if result not in passed:
             print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
             print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
                 print(mask(indent_lines(f"hint: {result.hint}", _INDENT)))
-    failed = [result for result in results if not result.ok]
-    if failed:
-        raise typer.Exit(failed[0].exit_code)

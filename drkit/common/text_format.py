@@ -84,7 +84,9 @@ def format_age(seconds: float) -> str:
     """Format seconds coarsely, as ``3 d 4 h`` or ``2 h 5 min``."""
     days, rest = divmod(max(round(seconds), 0), 86400)
     hours, rest = divmod(rest, 3600)
-    return f"{days} d {hours} h" if days else f"{hours} h {rest // 60} min"
+    if days:
+        return f"{days} d {hours} h" if hours else f"{days} d"
+    return f"{hours} h {rest // 60} min"
 
 
 def format_size(count: float) -> str:

@@ -7,7 +7,9 @@ import json
 import socket
 import tarfile
 import time
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
@@ -286,28 +288,24 @@ def remove_all(engine: DockerClient, lab: str, label: str = LABEL) -> int:
     """Remove a lab's containers, networks and volumes, and return their number."""
     filters: dict[str, str | list[str] | bool] = {"label": f"{label}={lab}"}
     containers = list_members(engine, lab, label)
-    for container in containers:
-        with _ignore_concurrent_removal():
-            container.remove(force=True, v=True)
+    _remove_concurrently(partial(container.remove, force=True, v=True) for container in containers)
     wait_until("cannot remove the lab's containers", lambda: not list_members(engine, lab, label), _REMOVAL_SECONDS)
     networks = engine.networks.list(filters=filters)
-    for network in networks:
-        with _ignore_concurrent_removal():
-            network.remove()
+    _remove_concurrently(network.remove for network in networks)
     volumes = engine.volumes.list(filters=filters)
-    for volume in volumes:
-        with _ignore_concurrent_removal():
-            volume.remove(force=True)
+    _remove_concurrently(partial(volume.remove, force=True) for volume in volumes)
     return len(containers) + len(networks) + len(volumes)
 
 
-@contextmanager
-def _ignore_concurrent_removal() -> Iterator[None]:
-    try:
-        yield
-    except APIError as error:
-        if error.status_code not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
-            raise
+def _remove_concurrently(removals: Iterable[Callable[[], object]]) -> None:
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(removal) for removal in removals]
+    for future in futures:
+        try:
+            future.result()
+        except APIError as error:
+            if error.status_code not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:  # another process removes it
+                raise
 
 
 def choose_subnet(taken: Iterable[IPv4Network]) -> IPv4Network:

@@ -6,7 +6,9 @@ k3s: a pulled release, a binary that the user supplies, or the stand-in.
 
 from __future__ import annotations
 
+import hashlib
 import io
+import logging
 import os
 import shutil
 import tarfile
@@ -17,11 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 from docker.errors import APIError, ContainerError, DockerException, ImageNotFound
+from docker.types import Mount
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
-from drkit.lab import packages
+from drkit.lab import containers, packages
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.image_recipes import (
     BASE_IMAGE,
@@ -33,6 +36,7 @@ from drkit.lab.image_recipes import (
     read_recipe,
 )
 from drkit.lab.k3s import real_k3s, standin_build
+from drkit.lab.topology import CAPABILITIES, UNCONFINED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,6 +49,14 @@ if TYPE_CHECKING:
     from drkit.lab.topology import LabSpec
 
 
+AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
+"""k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""
+
+_SLIM_SETTINGS = {
+    "etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\npath-exclude /usr/share/doc/*\npath-exclude /usr/share/locale/*\n",
+    "etc/apt/apt.conf.d/lab": 'Acquire::Languages "none";\n',
+}
+"""As in Debian's slim image, packages are installed without fsync, documentation and translations."""
 _UPSTREAM_BASE = f"debian:{DEBIAN_SUITE}-slim"
 _BUILD_SECONDS = 3600.0
 """Also the limit for waiting for another process that builds the same image."""
@@ -52,6 +64,8 @@ _BUILD_SECONDS = 3600.0
 _INIT_STATUS = Path("/proc/1/status")
 _SYS_RESOURCE_BIT = 24
 """The bit in a capability mask (capabilities(7), linux/capability.h)."""
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -70,7 +84,7 @@ def ensure_image(engine: DockerClient, recipe: ImageRecipe, reporter: Reporter) 
             if recipe.base == BASE_IMAGE:
                 ensure_base(engine, reporter)
             with reporter.task(f"building the image {recipe.name}"):
-                _build(engine, recipe.name, recipe.tag, recipe.base, io.BytesIO(recipe.context()), reporter)
+                _build(engine, recipe.name, recipe.tag, recipe.base, io.BytesIO(recipe.context()))
     return recipe.tag
 
 
@@ -85,7 +99,7 @@ def ensure_layer(engine: DockerClient, layer: ImageLayer, reporter: Reporter) ->
             layer.write_files(root)
             with reporter.task(f"building the image {layer.name}"), (directory / "context.tar").open("w+b") as file:
                 _write_layer_context(root, file)
-                _build(engine, layer.name, layer.tag, layer.base, file, reporter)
+                _build(engine, layer.name, layer.tag, layer.base, file)
     return layer.tag
 
 
@@ -108,11 +122,12 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
     with _lock_image("base", reporter):
         if image_exists(engine, BASE_IMAGE):
             return BASE_IMAGE
+        reporter.note("building the lab's images; this takes a few minutes and is cached")
         try:
-            with reporter.task(f"pulling {_UPSTREAM_BASE}"):
-                engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
+            engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
         except DockerException as error:
-            reporter.note(f"{_UPSTREAM_BASE} cannot be pulled ({error}); building it from Debian's packages instead")
+            _log.info("pulling %s: %s", _UPSTREAM_BASE, error)
+            reporter.note(f"cannot pull {_UPSTREAM_BASE}: building it from Debian's packages")
             _debootstrap(engine, reporter)
     return BASE_IMAGE
 
@@ -127,17 +142,21 @@ def image_exists(engine: DockerClient, tag: str) -> bool:
 
 
 def _lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
+    def report_wait(holder: str) -> None:
+        if holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} "):
+            reporter.note(f"the image {name} is being built by {holder}: waiting for it")
+
     return exclusive_lock(
         f"lab-image-{name}",
         f"building the lab's image {name}",
         _BUILD_SECONDS,
         lambda holder: DrkitError(f"the lab's image {name} is still being built by {holder}"),
-        lambda holder: reporter.note(f"the image {name} is being built by {holder}: waiting for it"),
+        report_wait,
         cache_dir(),
     )
 
 
-def _build(engine: DockerClient, name: str, tag: str, base: str, context: BinaryIO, reporter: Reporter) -> None:
+def _build(engine: DockerClient, name: str, tag: str, base: str, context: BinaryIO) -> None:
     # Every engine has the classic builder, whereas BuildKit's client is a separate package.
     lines: list[str] = []
     events = engine.api.build(
@@ -156,7 +175,7 @@ def _build(engine: DockerClient, name: str, tag: str, base: str, context: Binary
             text = str(message.get("stream", "")).strip()
             lines.append(text)
             if text.startswith("Step "):
-                reporter.note(f"{name}: {text.split(' : ', 1)[0].lower()}")
+                _log.info("image %s: %s", name, text)
             if "error" in message:
                 output = process.tail("\n".join([*lines, message["error"]]))
                 raise DrkitError(
@@ -193,6 +212,8 @@ def _debootstrap(engine: DockerClient, reporter: Reporter) -> None:
             raise DrkitError(f"debootstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
         for package in (root / "var/cache/apt/archives").glob("*.deb"):
             package.unlink()
+        for path, text in _SLIM_SETTINGS.items():
+            (root / path).write_text(text, encoding="utf-8")
         _import_root_filesystem(engine, root)
 
 
@@ -281,6 +302,41 @@ def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) ->
     return ensure_layer(
         engine, ImageLayer("k3s-node", tag, standin_build.files_digest(), standin_build.write_node_files), reporter
     )
+
+
+def preloaded_tag(node: str, archive: Path) -> str:
+    """Return the tag of a node image plus an archive, whose name must identify its content."""
+    digest = hashlib.sha256(f"{node} {archive.name}".encode()).hexdigest()
+    return f"{REPOSITORY}/preloaded-node:{digest[:12]}"
+
+
+def ensure_preloaded(engine: DockerClient, node: str, archive: Path, reporter: Reporter) -> str:
+    """Return the stand-in's node image with an archive's images unpacked. A Dockerfile may not mount, so commit it."""
+    tag = preloaded_tag(node, archive)
+    with _lock_image("preloaded-node", reporter):
+        if image_exists(engine, tag):
+            return tag
+        command = engine.images.get(node).attrs["Config"]["Cmd"]
+        container = engine.containers.create(
+            node,
+            list(standin_build.PRELOAD_ARGV),
+            network_mode="none",
+            cap_add=list(CAPABILITIES),
+            security_opt=list(UNCONFINED),
+            mounts=[Mount("/var", None)],
+            tmpfs={"/run": ""},
+        )
+        try:
+            with reporter.task("building the image preloaded-node"):
+                containers.upload_file(container, AIRGAP_ARCHIVE, archive)
+                container.start()
+                if container.wait(timeout=_BUILD_SECONDS)["StatusCode"] != 0:
+                    output = process.tail(container.logs().decode(errors="replace"))
+                    raise DrkitError(f"cannot unpack the workload's images\n{output}", "check the free disk space")
+                container.commit(tag, conf={"Cmd": command})
+        finally:
+            container.remove(force=True, v=True)
+    return tag
 
 
 def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:

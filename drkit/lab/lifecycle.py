@@ -32,7 +32,7 @@ from drkit.lab.generated_files import (
     locate_lab_files,
     render_drkit_yaml,
 )
-from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
+from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, ensure_preloaded, k3s_capabilities
 from drkit.lab.image_recipes import read_recipe
 from drkit.lab.k3s import standin_build
 from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
@@ -187,6 +187,9 @@ def _ensure_images(
             artifacts.ensure_images(engine, reporter)
 
     concurrently(ensure_workload, *(partial(ensure_one, name) for name in required_recipes(spec)))
+    if workload and not spec.k3s and containers.find_lab(engine, spec.name) is None:
+        archive = artifacts.save_archive(sorted(artifacts.ensure_images(engine, reporter).values()))
+        tags[NODE_IMAGE] = ensure_preloaded(engine, tags[NODE_IMAGE], archive, reporter)
     return tags
 
 
@@ -290,7 +293,8 @@ def start_k3s(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter:
     untested_release = lab.spec.k3s_image is not None and not files.was_ready
     with reporter.task("starting the cluster"):
         # Start servers one at a time, because etcd allows only one learner.
-        for nodes in (*([server] for server in lab.by_role(ContainerRole.SERVER)), lab.by_role(ContainerRole.AGENT)):
+        *earlier, last = lab.by_role(ContainerRole.SERVER)
+        for nodes in (*([server] for server in earlier), [last, *lab.by_role(ContainerRole.AGENT)]):
             _start_nodes(engine, first, nodes, fail_fast=untested_release)
         if untested_release:
             _wait_for_dns(first)

@@ -143,9 +143,8 @@ def _destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) 
 
     client = hcloud.Client(api.token, api.endpoint, poll_interval=0.2)
     names = {node.member for node in lab.nodes}
-    for server in client.servers.get_all():
-        if server.name in names:
-            server.delete().wait_until_finished()
+    for deletion in [server.delete() for server in client.servers.get_all() if server.name in names]:
+        deletion.wait_until_finished()
     remaining = [node.name for node in lab.nodes if containers.find_container(engine, node.name) is not None]
     if remaining:
         raise DrkitError(f"failed to delete lab nodes: {', '.join(remaining)}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import logging
 import os
 import re
 import urllib.request
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 REGISTRY_VARIABLE = "DRKIT_LAB_REGISTRY"
 """A mirror to pull all releases from, or ``none`` to run the stand-ins."""
 NO_REGISTRY = "none"
+
+_log = logging.getLogger(__name__)
 
 _MIRROR = re.compile(r"[\w.-]+(:\d+)?(/[\w.-]+)*")
 
@@ -95,7 +98,9 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
     except APIError as error:
         errors = [error.explanation]
     if errors:
-        reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {errors[-1]}")
+        _log.info("pulling %s: %s", reference, errors[-1])
+        cause = str(errors[-1]).rpartition(": ")[2]  # Go puts the root cause last
+        reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {cause}")
         return None
     return reference
 

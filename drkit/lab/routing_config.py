@@ -117,6 +117,8 @@ def render_haproxy_config(
         "    log stdout format raw local0 notice",
         f"    stats socket {HAPROXY_SOCKET} mode 600 level admin",
         "    maxconn 4096",
+        # Check new targets at once. By default, the first checks are spread over an entire interval.
+        "    max-spread-checks 1s",
         "defaults",
         "    mode tcp",
         "    log global",

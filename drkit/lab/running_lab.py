@@ -16,12 +16,13 @@ from drkit.common.state import exclusive_lock
 from drkit.lab import containers, docker_engine, generated_files, routing_config
 from drkit.lab.containers import HOST_KEY, RUNNING, check_inotify
 from drkit.lab.generated_files import ContainerFile
-from drkit.lab.image_build import ensure_lab_node, k3s_capabilities
+from drkit.lab.image_build import AIRGAP_ARCHIVE, ensure_lab_node, image_exists, k3s_capabilities, preloaded_tag
 from drkit.lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, docker_name, extra_container
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from contextlib import AbstractContextManager
+    from pathlib import Path
 
     from docker import DockerClient
     from docker.models.containers import Container
@@ -53,6 +54,7 @@ class ExtraNode:
         authorized_keys: the public keys that may log in as root.
         address: the IP address, or empty to choose a free one.
         host_key: the private and public SSH host key, or None to generate them at boot.
+        images: an image archive for the node, in place of a registry.
     """
 
     member: str
@@ -61,6 +63,7 @@ class ExtraNode:
     address: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
     host_key: tuple[str, str] | None = field(default=None, repr=False)
+    images: Path | None = None
 
 
 def require_lab(engine: DockerClient, name: str) -> LabTopology:
@@ -89,12 +92,17 @@ def create_node(engine: DockerClient, lab: LabTopology, node: ExtraNode, reporte
     """
     check_inotify(LabSpec(lab.spec.name, servers=1, agents=0))
     image, capabilities = _node_image_and_capabilities(engine, lab, reporter)
+    archive = node.images
+    if archive is not None and image_exists(engine, preloaded_tag(image, archive)):
+        image, archive = preloaded_tag(image, archive), None
     # Keep other threads and processes from choosing the same address.
     with _thread_lock, _lock_addresses(lab):
         address = node.address or find_free_address(engine, lab)
         spec = extra_container(lab, ContainerRole.SERVER, node.member, address, node.volume_id, node.labels)
         container = containers.create_container(engine, lab, spec, image, capabilities)
     provision_node(container, lab, node)
+    if archive is not None:
+        containers.upload_file(container, AIRGAP_ARCHIVE, archive)
     return container
 
 

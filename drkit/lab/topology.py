@@ -34,6 +34,8 @@ CAPABILITIES = (
 rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting the host's clock.
 """
 
+UNCONFINED = ("seccomp=unconfined", "apparmor=unconfined")
+
 DISK_VARIABLE = "LAB_DISK_GIB"
 """Passes the size of ``/var/lib/rancher`` to lab-init."""
 _LOOP_DEVICE_RULES = ("c 10:237 rwm", "b 7:* rwm")
@@ -200,7 +202,7 @@ class LabContainer:
     @property
     def security_options(self) -> tuple[str, ...]:
         """Options that lift Docker's default profiles, which forbid mounts, namespaces and firewall rules."""
-        return ("seccomp=unconfined", "apparmor=unconfined") if self.role.is_node else ()
+        return UNCONFINED if self.role.is_node else ()
 
 
 @dataclass(frozen=True)

@@ -66,8 +66,8 @@ class ClusterRestore:
             backup = BackedUpObjects(context.vaults, context.sources, plan.request, stack)
             if plan.mode != PARTIAL:
                 infra = load_infrastructure(context, machines, restore_id)
-                actions |= _prepare_provider_actions(infra, restore_id, history)
-                _prefetch(context, setups, backup)
+                with _prefetching(context, setups, backup):
+                    actions |= _prepare_provider_actions(infra, restore_id, history)
                 _preflight(context, setups, backup)
             admin_api = AdminApi(
                 _api_host_locator(context, machines, setups, stack), stack, needs_lease=plan.mode == PARTIAL
@@ -141,11 +141,14 @@ def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: E
     )
 
 
-def _prefetch(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
-    """Read the manifests and the server files from the vaults concurrently."""
-    with ThreadPoolExecutor(1, "preflight") as pool:
+@contextmanager
+def _prefetching(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> Iterator[None]:
+    """Read the manifests and the server files while the block waits for probes of the old cluster."""
+    with ThreadPoolExecutor(2, "preflight") as pool:
         objects = pool.submit(backup.load) if MANIFESTS_SOURCE in context.sources else None
-        setups.old_nodes()
+        nodes = pool.submit(setups.old_nodes)
+        yield
+        nodes.result()
         if objects is not None:
             objects.result()
 

@@ -73,7 +73,7 @@ class CutoverSteps:
         except ProviderFailed as error:
             error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
             raise
-        responding = old_cluster.probe_endpoints(state.endpoints)
+        responding = old_cluster.probe_endpoints(state.responding)
         for endpoint in responding:
             call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
         powered_off = [server.name for server in fenced if server.exists and server.off]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import logging
 import os
 import select
 import shutil
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from drkit.vault.borg_create import SshDelay
     from drkit.vault.vault import ArchiveInput, VaultReader
 
+
+_log = logging.getLogger(__name__)
 
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
@@ -245,9 +248,9 @@ class BorgVault:
         if borg.returncode != 0:
             error = self._error_for(borg.returncode, stderr.text())
             if type(error) is errors.DrkitError:
-                # Skip the list of missing chunk ids, which would push the actual findings out of the tail.
-                lines = borg_command.read_log(stderr.text()).splitlines()
-                findings = process.tail("\n".join(line for line in lines if not line.startswith("ID: ")))
+                log = borg_command.read_log(stderr.text())
+                _log.info("borg check of vault %s:\n%s", self.name, log)
+                findings = borg_command.summarize_log(log)
                 raise errors.VerificationFailed(
                     f"{self._label} is damaged: borg check found errors\n{findings}",
                     "keep a copy of it, restore what you need, then read: borg check --help (--repair)",

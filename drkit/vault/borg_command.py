@@ -43,6 +43,8 @@ _CRASH_REPORT = re.compile(
     re.MULTILINE,
 )
 """The stack and system information that Borg prints around the reason for an error."""
+_CHECK_DETAIL = re.compile(r"(Remote: )?(ID: |Starting |[Ff]inished |(committed|rebuilt) index: )")
+"""Progress messages and chunk ids, which would push the findings of ``borg check`` out of the tail."""
 
 
 def vault_identity(url: str) -> str:
@@ -353,6 +355,18 @@ def read_log(stderr: str) -> str:
     return "\n".join(line for line in lines if line)
 
 
+def summarize_log(log: str) -> str:
+    """Return the last lines that explain a failure. Borg repeats an error as its class, its message and both."""
+    lines = tail("\n".join(line for line in _CRASH_REPORT.sub("", log).splitlines() if not _CHECK_DETAIL.match(line)))
+    unique = list(dict.fromkeys(lines.splitlines()))
+    repeated = set()
+    for line in unique:
+        exception, _, message = line.partition(": ")
+        if exception.startswith("borg.") and message in unique:
+            repeated |= {line, exception.rpartition(".")[2]}
+    return "\n".join(line for line in unique if line not in repeated)
+
+
 def succeeded(status: int) -> bool:
     """Return whether an exit status means success, with or without warnings."""
     return status == 0 or status in WARNING_STATUSES
@@ -366,7 +380,7 @@ def translate_error(
     ``local_disk_full`` is whether the local state directory has almost no free space.
     """
     log = read_log(stderr)
-    last_lines = tail(_CRASH_REPORT.sub("", log))
+    last_lines = summarize_log(log)
     # A failed write() names no file. Borg calls an error local if it did not come from the server.
     is_local = local_disk_full or (url.startswith("ssh://") and "Local Exception" in log)
     if _LOCAL_DISK_FULL.search(log) or (is_local and _NO_SPACE.search(log)):

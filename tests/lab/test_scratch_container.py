@@ -65,7 +65,7 @@ def test_deep_verification_falls_back_to_a_container(
     private_site.write({"shop": small_database}, extra_yaml=f"{staging}postgresql:\n  scratch_image: {scratch_image}")
     private_site.run("backup")
     _hide(private_site, hidden)
-    child = private_site.start("verify", "--deep", "--json")
+    child = private_site.start("verify", "--deep", "--json", "--verbose")
     result = finish(child)
     assert result.status == 0, result
     assert result.json()["verified"] is True

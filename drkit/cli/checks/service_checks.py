@@ -20,6 +20,7 @@ from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.postgres import programs
 from drkit.postgres.scratch import container, sandbox_command
 from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.restore.old_cluster import check_health_url
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -87,13 +88,18 @@ def _check_textfile(path: Path) -> CheckNote:
 
 def health_checks(config: Config) -> list[CheckSpec]:
     """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
+    address = config.drills.address if config.drills.in_lab else None  # a lab's names do not resolve on the host
     return [
-        CheckSpec(f"health URL {health.url}", partial(_check_health_url, health.url), warn_only=True)
+        CheckSpec(f"health URL {health.url}", partial(_check_health_url, health.url, address), warn_only=True)
         for health in config.health
     ]
 
 
-def _check_health_url(url: str) -> CheckNote:
+def _check_health_url(url: str, address: str | None) -> CheckNote:
+    if address:
+        problem = check_health_url(url, address)
+        hint = "deploy the application: drkit lab up --workload" if problem else ""
+        return CheckNote(problem or f"healthy at {address}", warning=bool(problem), hint=hint)
     response = probe_url(url)
     hint = "" if response.healthy else "check the application, or correct the URL under health in drkit.yaml"
     return CheckNote(response.message, warning=not response.healthy, hint=hint)

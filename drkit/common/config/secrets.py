@@ -113,11 +113,12 @@ def find_shared_credentials(config: Config, identify: Callable[[Credential], Has
         if name not in config.shares:
             for kind, credential in _credentials(vault):
                 users[kind, identify(credential)].add(name)
-    return [
+    messages = [
         f"vaults {' and '.join(sorted(names))} share the same {kind}"
         for (kind, _), names in users.items()
         if len(names) > 1
     ]
+    return list(dict.fromkeys(messages))  # key and prune_key may both be shared
 
 
 def _credentials(vault: VaultConfig) -> Iterator[tuple[str, Credential]]:

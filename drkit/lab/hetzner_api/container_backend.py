@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 
 RESOURCE_ID_LABEL = f"{LABEL}.hcloud"
 """Set to ``<lab>/<backend ID>/<resource ID>`` on each container that the stand-in creates."""
-AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
-"""k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""
 _CLOUD_CONFIG = "#cloud-config\n"
 _TARGET_PREFIX = "server-"
 _START_SECONDS = 30.0
@@ -91,8 +89,6 @@ class ContainerBackend:
             container = running_lab.find_member(self._engine, self._lab, spec.name)
             if container is None or running_lab.container_address(container, self._lab) != spec.addresses.public:
                 container = running_lab.create_node(self._engine, self._lab, self._extra_node(spec), self._reporter)
-                if self._images is not None:
-                    containers.upload_file(container, AIRGAP_ARCHIVE, self._images)
             self._names[spec.id] = str(container.name)
 
     def start(self, server_id: int) -> None:
@@ -170,6 +166,7 @@ class ContainerBackend:
             address=spec.addresses.public,
             labels={RESOURCE_ID_LABEL: f"{self._lab.spec.name}/{self._backend_id}/{spec.id}"},
             host_key=parse_host_key(spec.user_data),
+            images=self._images,
         )
 
     def _ensure_balancer(self, balancer_id: int, address: str) -> Container:

@@ -35,7 +35,7 @@ MODULES = Path(__file__).with_name("modules")
 _GO_CANDIDATES = ("go", "/usr/local/go/bin/go", "/usr/lib/go/bin/go")
 _BUILD_SECONDS = 3600.0
 _WAIT_SECONDS = 3600.0
-_PROGRESS_SECONDS = 30.0
+_PROGRESS_SECONDS = 60.0
 _STANDIN = Path(__file__).with_name("standin")
 UNITS = Path(__file__).with_name("units")
 """The systemd units for both the stand-in and the real k3s."""
@@ -48,6 +48,7 @@ FROM {base}
 RUN apt-get update && apt-get install --yes --no-install-recommends golang-go ca-certificates && apt-get clean
 """
 _LIBRARY = Path("usr/local/lib/k3s-standin")
+PRELOAD_ARGV = ("env", f"PYTHONPATH=/{_LIBRARY}", "python3", "-m", "k3s_standin.preload")
 _NODE_ETCD = Path("/opt/etcd/usr/bin")
 """Where the node's Dockerfile unpacks etcd."""
 _GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC": "400"}
@@ -60,7 +61,6 @@ import pathlib
 import sys
 
 os.environ["K3S_STANDIN_RELEASE"] = "@RELEASE@"
-sys.dont_write_bytecode = True
 sys.path.insert(0, "/usr/local/lib/k3s-standin")
 
 if pathlib.Path(sys.argv[0]).name == "kubectl":

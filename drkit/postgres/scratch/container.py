@@ -9,6 +9,7 @@ containers by their label and removes them.
 
 from __future__ import annotations
 
+import logging
 import os
 import shlex
 import subprocess
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
 LABEL = "dev.drkit.scratch"
 """The label of scratch containers. Its value identifies the owning process."""
+
+_log = logging.getLogger(__name__)
 
 _COMMAND_SECONDS = 30.0
 _PULL_SECONDS = 3600.0
@@ -137,7 +140,7 @@ def start_container_server(
                 yield seed.wait(scratch, dumps, running, log)
                 return
             _require_server(scratch, image, running, log)
-            reporter.note(f"the scratch PostgreSQL {major} runs in a container of {image}")
+            _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)
             yield scratch.move_socket(dumps)
         finally:
             _stop_container(docker, root.name, running)

@@ -148,7 +148,7 @@ def test_failure_is_reported_once_then_daily_until_recovery(harness: NotifierHar
     assert [sent["type"] for sent in received] == ["failure"] * 3 + ["success"]
     assert "next: drkit check; then drkit backup" in received[0]["message"]
     assert "(10: vault unreachable" in received[0]["message"]
-    assert "(for 1 d 0 h)" in received[1]["message"]
+    assert "(for 1 d)" in received[1]["message"]
     assert received[3]["title"].startswith("docfast: resolved:")
     assert "resolved after 2 d 1 h" in received[3]["message"]
 

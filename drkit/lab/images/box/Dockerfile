@@ -8,5 +8,6 @@ RUN apt-get update \
 COPY sshd_config /etc/ssh/sshd_config
 COPY lab-box /usr/local/sbin/
 COPY storage_box.py /usr/local/lib/
-RUN chmod 755 /usr/local/sbin/lab-box
+COPY borg /usr/local/bin/
+RUN chmod 755 /usr/local/sbin/lab-box /usr/local/bin/borg
 CMD ["/usr/local/sbin/lab-box"]

@@ -29,7 +29,7 @@ _KUBECONFIGS = (
     ("kubeproxy", "client-kube-proxy"),
     ("k3scontroller", "client-k3s-controller"),
 )
-_RETRY_SECONDS = 2.0
+_RETRY_SECONDS = 1.0
 _MOUNTS = Path("/proc/mounts")
 _MAIN_RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -161,6 +161,7 @@ def start_containerd(children: ComponentProcesses, cgroups: str) -> None:
         FatalError: containerd did not start.
     """
     if not _is_containerd_ready():
+        _adopt_preloaded_images()
         path = paths.AGENT_ETC / "containerd/config.toml"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(components.containerd_configuration(str(paths.CONTAINERD_SOCKET), PAUSE_IMAGE, cgroups))
@@ -169,6 +170,15 @@ def start_containerd(children: ComponentProcesses, cgroups: str) -> None:
         children.start_program("containerd", [containerd, "--log-level", "warn", "--config", str(path)])
         wait_for("containerd", _is_containerd_ready, children, 60.0)
     _import_images()
+
+
+def _adopt_preloaded_images() -> None:
+    """Give a new containerd the preloaded state. The rename makes this safe against a power cut."""
+    if paths.PRELOADED.exists() and not any(paths.CONTAINERD_STATE.glob("*")):
+        staged = paths.CONTAINERD_STATE.with_suffix(".new")
+        shutil.rmtree(staged, ignore_errors=True)
+        shutil.copytree(paths.PRELOADED / "state", staged, symlinks=True)
+        staged.rename(paths.CONTAINERD_STATE)
 
 
 def _is_containerd_ready() -> bool:
@@ -187,7 +197,7 @@ def _is_containerd_ready() -> bool:
 
 def _import_images() -> None:
     """Import new and changed image archives. The record is stored with containerd's own state."""
-    record = Path("/var/lib/containerd/imported-by-k3s-standin.json")
+    record = paths.CONTAINERD_STATE / "imported-by-k3s-standin.json"
     imported: dict[str, str] = node_state.read_json(record, {})
     for directory in (paths.PACKAGED_IMAGES, paths.AGENT_IMAGES):
         for path in sorted(directory.glob("*.tar*")):

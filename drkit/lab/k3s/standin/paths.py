@@ -31,6 +31,7 @@ AGENT_ETC = AGENT / "etc"
 KUBELET_STATE = Path("/var/lib/kubelet")
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-k3s-standin.conflist")
+CONTAINERD_STATE = Path("/var/lib/containerd")
 CONTAINERD_SOCKET = Path("/run/containerd/containerd.sock")
 
 PROGRAMS = Path("/usr/local/lib/k3s-standin/bin")
@@ -38,6 +39,9 @@ PROGRAMS = Path("/usr/local/lib/k3s-standin/bin")
 
 PACKAGED_IMAGES = Path("/usr/local/lib/k3s-standin/images")
 """The stand-in's own images (pause, CoreDNS, local-path), as files that containerd imports."""
+
+PRELOADED = Path("/usr/local/lib/k3s-standin/preloaded")
+"""Images that are already unpacked, if the node image has any; see ``preload``."""
 
 
 def program(name: str) -> str:
