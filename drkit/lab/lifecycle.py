@@ -292,9 +292,10 @@ def start_k3s(engine: DockerClient, lab: LabTopology, files: LabFiles, reporter:
     first = engine.containers.get(lab.first(ContainerRole.SERVER).name)
     untested_release = lab.spec.k3s_image is not None and not files.was_ready
     with reporter.task("starting the cluster"):
+        for agent in () if untested_release else lab.by_role(ContainerRole.AGENT):
+            _enable_k3s(engine, agent)  # it waits for the server by itself
         # Start servers one at a time, because etcd allows only one learner.
-        *earlier, last = lab.by_role(ContainerRole.SERVER)
-        for nodes in (*([server] for server in earlier), [last, *lab.by_role(ContainerRole.AGENT)]):
+        for nodes in (*([server] for server in lab.by_role(ContainerRole.SERVER)), lab.by_role(ContainerRole.AGENT)):
             _start_nodes(engine, first, nodes, fail_fast=untested_release)
         if untested_release:
             _wait_for_dns(first)
