@@ -11,7 +11,7 @@ help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
-	@tools/setup
+	@tools/setup --demo
 	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit .venv/lib || true # some packages ship files that are not valid Python
 
 demo: ## back up a cluster in containers, destroy it and restore it
