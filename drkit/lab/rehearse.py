@@ -31,7 +31,7 @@ from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.topology import ContainerRole
 from drkit.lab.workload import artifacts
 from drkit.lab.workload.artifacts import SITES
-from drkit.lab.workload.deploy import prepare_images
+from drkit.lab.workload.deploy import prepare_images, workload_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -72,9 +72,8 @@ def rehearse(
     Raises:
         DrkitError: a command failed, documents are missing, or a site is unhealthy.
     """
-    lab = lifecycle.up(engine, spec, reporter, workload=True)
-    files = locate_lab_files(spec.name)
-    sites = [_SiteClient(site.host(lab.zone), lab.first(ContainerRole.DNS).address) for site in SITES]
+    lab = lifecycle.up(engine, spec, reporter, workload=not _is_deployed(engine, spec.name))
+    files, sites = locate_lab_files(spec.name), _site_clients(lab)
     with reporter.task("writing documents"):
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
     archive = artifacts.save_archive(sorted(prepare_images(engine, files, reporter)))
@@ -109,6 +108,18 @@ def rehearse(
     if not keep:
         lifecycle.down(engine, spec.name, reporter)
     return document
+
+
+def _site_clients(lab: LabTopology) -> list[_SiteClient]:
+    return [_SiteClient(site.host(lab.zone), lab.first(ContainerRole.DNS).address) for site in SITES]
+
+
+def _is_deployed(engine: DockerClient, name: str) -> bool:
+    """Return whether the workload is healthy and has its DNS records, which a deployment creates last."""
+    lab = containers.find_lab(engine, name)
+    if lab is None or not (workload_status(engine, lab) or {}).get("healthy"):
+        return False
+    return all(site.is_healthy() for site in _site_clients(lab))
 
 
 def _run_drkit(files: LabFiles, api: HetznerStandIn, command: str, *arguments: str) -> dict[str, Any]:
@@ -156,6 +167,9 @@ class _SiteClient:
 
     host: str
     dns: str
+
+    def is_healthy(self) -> bool:
+        return self._request("GET", "/health")[0] == http.client.OK
 
     def write_documents(self, count: int) -> dict[str, str]:
         """Write documents, and return them by their keys."""

@@ -157,7 +157,9 @@ class _ServerShell:
     def apply(self, name: str, text: str) -> None:
         path = f"{_UPLOAD_DIRECTORY}/{name}.yaml"
         containers.write_files(self.container, [ContainerFile(path, text, 0o600)])
-        self.kubectl("apply", "--server-side", "--force-conflicts", "--field-manager=drkit-lab", "-f", path)
+        # Validation would download the OpenAPI documents. Server-side apply rejects unknown fields anyway.
+        options = ("--server-side", "--force-conflicts", "--field-manager=drkit-lab", "--validate=false")
+        self.kubectl("apply", *options, "-f", path)
 
     def psql(self, instance: str, database: str, *arguments: str, script: str = "") -> str:
         call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *arguments]

@@ -24,6 +24,8 @@ PACKAGED = {"rolebindings": "rolebindings.yaml", "coredns": "coredns.yaml", "loc
 """The packaged manifests, by the name used in ``disable:``."""
 
 _ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
+_APPLY = ("apply", "--server-side", "--force-conflicts", "--field-manager=deploy@k3s", "--validate=false", "-f")
+"""Validation would download the OpenAPI documents, which takes longer than the rest."""
 _SUFFIXES = (".yaml", ".yml", ".json")
 
 
@@ -80,7 +82,7 @@ class Deployer:
 
     def install_crd(self) -> None:
         """Install the Addon CRD, or raise ``FatalError``."""
-        _kubectl(["apply", "--server-side", "--force-conflicts", "-f", "-"], read_packaged("addon-crd.yaml"))
+        _kubectl([*_APPLY, "-"], read_packaged("addon-crd.yaml"))
         _kubectl(["wait", "--for=condition=Established", "--timeout=60s", "crd/addons.k3s.cattle.io"])
 
     def remove(self, path: Path) -> None:
@@ -96,7 +98,9 @@ class Deployer:
         Raises:
             NodeApiError: an API request failed.
         """
-        for name in select_manifests(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file()):
+        names = select_manifests(str(path) for path in paths.MANIFESTS.rglob("*") if path.is_file())
+        # The role bindings come first, because no node becomes Ready without them.
+        for name in sorted(names, key=lambda name: name != str(paths.MANIFESTS / PACKAGED["rolebindings"])):
             path = paths.MANIFESTS / name
             checksum = hashlib.sha256(path.read_bytes()).hexdigest()
             addon = self._kube.get(f"{_ADDONS}/{_addon_name(path)}")
@@ -106,7 +110,7 @@ class Deployer:
 
     def _deploy(self, path: Path, checksum: str, *, addon_exists: bool) -> None:
         try:
-            _kubectl(["apply", "--server-side", "--force-conflicts", "--field-manager=deploy@k3s", "-f", str(path)])
+            _kubectl([*_APPLY, str(path)])
         except FatalError as error:
             # Retry in every pass, because a missing CRD may arrive later. Log each error once.
             if self._failed.get(str(path)) != str(error):
