@@ -105,6 +105,11 @@ def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
     assert "backup/cluster" not in drkit("schedule", "show").stdout
     assert '"name": "drkit_points"' in drkit("metrics", "--json").stdout
 
+    brief, detailed = drkit("check").stdout, drkit("check", "--verbose").stdout
+    assert "WARNING  escrow" in brief
+    assert "signing key" not in brief
+    assert "ok       signing key" in detailed
+
     passphrase.write_text("not the right one")
     for command in ("backup", "verify", "status", "check"):
         output = drkit(command, expect=12).output

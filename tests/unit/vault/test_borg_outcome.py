@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common import errors
 from drkit.common.redaction import register_secret
-from drkit.vault.borg_command import read_log, succeeded, translate_error
+from drkit.vault.borg_command import read_log, succeeded, summarize_log, translate_error
 
 
 @pytest.mark.parametrize(
@@ -121,3 +121,11 @@ def test_a_full_local_disk_is_recognised_without_a_file_name() -> None:
 def test_empty_remote_directory_is_recognized_with_borg_1_4_0() -> None:
     log = "/srv/vault is not a valid repository. Check repo config."
     assert type(translate_error("databases", "url", 2, log)) is errors.NoRepository
+
+
+def test_damage_is_named_once_without_progress_and_chunk_ids() -> None:
+    damage = "Data integrity error: Segment entry checksum mismatch [segment 2, offset 256741]"
+    chunks = [f"Remote: ID: {number:064x} rebuilt index: <not found>" for number in range(40)]
+    check = ["Remote: Starting repository check", f"Remote: {damage}", "Remote: committed index: 38 objects", *chunks]
+    assert summarize_log("\n".join(check)) == f"Remote: {damage}"
+    assert summarize_log(f"IntegrityError\n{damage}\nborg.helpers.errors.IntegrityError: {damage}") == damage
