@@ -6,7 +6,6 @@ k3s: a pulled release, a binary that the user supplies, or the stand-in.
 
 from __future__ import annotations
 
-import hashlib
 import io
 import logging
 import os
@@ -19,12 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 from docker.errors import APIError, ContainerError, DockerException, ImageNotFound
-from docker.types import Mount
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
-from drkit.lab import containers, packages
+from drkit.lab import packages
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.image_recipes import (
     BASE_IMAGE,
@@ -36,7 +34,6 @@ from drkit.lab.image_recipes import (
     read_recipe,
 )
 from drkit.lab.k3s import real_k3s, standin_build
-from drkit.lab.topology import CAPABILITIES, UNCONFINED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,9 +45,6 @@ if TYPE_CHECKING:
     from drkit.lab.k3s.real_k3s import CustomK3s
     from drkit.lab.topology import LabSpec
 
-
-AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
-"""k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""
 
 _SLIM_SETTINGS = {
     "etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\npath-exclude /usr/share/doc/*\npath-exclude /usr/share/locale/*\n",
@@ -79,7 +73,7 @@ def ensure_image(engine: DockerClient, recipe: ImageRecipe, reporter: Reporter) 
     """
     if image_exists(engine, recipe.tag):
         return recipe.tag
-    with _lock_image(recipe.name, reporter):
+    with lock_image(recipe.name, reporter):
         if not image_exists(engine, recipe.tag):
             if recipe.base == BASE_IMAGE:
                 ensure_base(engine, reporter)
@@ -92,7 +86,7 @@ def ensure_layer(engine: DockerClient, layer: ImageLayer, reporter: Reporter) ->
     """Build a layer's image if it is missing, and return its tag. Errors are as for ``ensure_image``."""
     if image_exists(engine, layer.tag):
         return layer.tag
-    with _lock_image(layer.name, reporter), workspace(cache_dir() / "lab") as directory:
+    with lock_image(layer.name, reporter), workspace(cache_dir() / "lab") as directory:
         if not image_exists(engine, layer.tag):
             root = directory / "root"
             root.mkdir(mode=0o755)
@@ -119,7 +113,7 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
     Raises:
         PreflightFailed: the image can neither be pulled nor built on this host.
     """
-    with _lock_image("base", reporter):
+    with lock_image("base", reporter):
         if image_exists(engine, BASE_IMAGE):
             return BASE_IMAGE
         reporter.note("building the lab's images; this takes a few minutes and is cached")
@@ -141,7 +135,9 @@ def image_exists(engine: DockerClient, tag: str) -> bool:
     return True
 
 
-def _lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
+def lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
+    """Lock an image's build against other threads and processes."""
+
     def report_wait(holder: str) -> None:
         if holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} "):
             reporter.note(f"the image {name} is being built by {holder}: waiting for it")
@@ -302,41 +298,6 @@ def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) ->
     return ensure_layer(
         engine, ImageLayer("k3s-node", tag, standin_build.files_digest(), standin_build.write_node_files), reporter
     )
-
-
-def preloaded_tag(node: str, archive: Path) -> str:
-    """Return the tag of a node image plus an archive, whose name must identify its content."""
-    digest = hashlib.sha256(f"{node} {archive.name}".encode()).hexdigest()
-    return f"{REPOSITORY}/preloaded-node:{digest[:12]}"
-
-
-def ensure_preloaded(engine: DockerClient, node: str, archive: Path, reporter: Reporter) -> str:
-    """Return the stand-in's node image with an archive's images unpacked. A Dockerfile may not mount, so commit it."""
-    tag = preloaded_tag(node, archive)
-    with _lock_image("preloaded-node", reporter):
-        if image_exists(engine, tag):
-            return tag
-        command = engine.images.get(node).attrs["Config"]["Cmd"]
-        container = engine.containers.create(
-            node,
-            list(standin_build.PRELOAD_ARGV),
-            network_mode="none",
-            cap_add=list(CAPABILITIES),
-            security_opt=list(UNCONFINED),
-            mounts=[Mount("/var", None)],
-            tmpfs={"/run": ""},
-        )
-        try:
-            with reporter.task("building the image preloaded-node"):
-                containers.upload_file(container, AIRGAP_ARCHIVE, archive)
-                container.start()
-                if container.wait(timeout=_BUILD_SECONDS)["StatusCode"] != 0:
-                    output = process.tail(container.logs().decode(errors="replace"))
-                    raise DrkitError(f"cannot unpack the workload's images\n{output}", "check the free disk space")
-                container.commit(tag, conf={"Cmd": command})
-        finally:
-            container.remove(force=True, v=True)
-    return tag
 
 
 def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:

@@ -32,9 +32,10 @@ from drkit.lab.generated_files import (
     locate_lab_files,
     render_drkit_yaml,
 )
-from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, ensure_preloaded, k3s_capabilities
+from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
 from drkit.lab.image_recipes import read_recipe
 from drkit.lab.k3s import standin_build
+from drkit.lab.preloaded_image import ensure_preloaded
 from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
 from drkit.lab.workload import artifacts
 from drkit.lab.workload.deploy import deploy_workload

@@ -16,7 +16,8 @@ from drkit.common.state import exclusive_lock
 from drkit.lab import containers, docker_engine, generated_files, routing_config
 from drkit.lab.containers import HOST_KEY, RUNNING, check_inotify
 from drkit.lab.generated_files import ContainerFile
-from drkit.lab.image_build import AIRGAP_ARCHIVE, ensure_lab_node, image_exists, k3s_capabilities, preloaded_tag
+from drkit.lab.image_build import ensure_lab_node, image_exists, k3s_capabilities
+from drkit.lab.preloaded_image import AIRGAP_ARCHIVE, preloaded_tag
 from drkit.lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, docker_name, extra_container
 
 if TYPE_CHECKING:
