@@ -70,6 +70,11 @@ if sys.argv[1:2] == ["kubectl"]:
     from k3s_standin.kubectl import exec_kubectl
 
     exec_kubectl(sys.argv[2:])
+if sys.argv[1:] == ["--version"]:
+    from k3s_standin import version_text
+
+    print(version_text())
+    sys.exit()
 
 from k3s_standin.main import main
 

@@ -20,3 +20,12 @@ RELEASE_VARIABLE = "K3S_STANDIN_RELEASE"
 KUBERNETES_VERSION = "v1.34.3"
 VERSION = f"{KUBERNETES_VERSION}+standin{os.environ.get(RELEASE_VARIABLE, '')}"
 """The real k3s has the suffix ``+k3s1``."""
+
+
+def version_text() -> str:
+    """Return the output of ``k3s --version``."""
+    return (
+        f"k3s version {VERSION} (drkit's stand-in for k3s, not k3s itself)\n"
+        f"over upstream Kubernetes {KUBERNETES_VERSION}, etcd 3.5.16, CoreDNS 1.12.4, local-path-provisioner 0.0.30,\n"
+        "kube-router 2.1.0 for network policies"
+    )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from . import KUBERNETES_VERSION, VERSION, log, paths, server, settings, snapshots
+from . import log, paths, server, settings, snapshots, version_text
 from .log import FatalError
 
 if TYPE_CHECKING:
@@ -40,15 +40,6 @@ def main() -> int:
         return 1
     except KeyboardInterrupt:
         return 0
-
-
-def version_text() -> str:
-    """Return the output of ``k3s --version``."""
-    return (
-        f"k3s version {VERSION} (drkit's stand-in for k3s, not k3s itself)\n"
-        f"over upstream Kubernetes {KUBERNETES_VERSION}, etcd 3.5.16, CoreDNS 1.12.4, local-path-provisioner 0.0.30,\n"
-        "kube-router 2.1.0 for network policies"
-    )
 
 
 def _dispatch(arguments: Sequence[str]) -> int:
