@@ -13,8 +13,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.lab import image_recipes, packages
 from drkit.lab.image_recipes import RECIPES_DIRECTORY
 from drkit.lab.k3s import standin_build
-from drkit.lab.k3s.standin import KUBERNETES_VERSION
-from drkit.lab.k3s.standin.main import version_text
+from drkit.lab.k3s.standin import KUBERNETES_VERSION, version_text
 
 if TYPE_CHECKING:
     from pathlib import Path
