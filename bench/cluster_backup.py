@@ -28,11 +28,10 @@ _BASELINE = "baseline"
 def measure(testbed: Testbed, results: Results, rounds: int, baseline: Path | None = None) -> None:
     """Back up the cluster once into empty repositories, then ``rounds`` more times, in turns with ``baseline``."""
     with temporary_lab(testbed, "--workload") as status:
-        measure_lab(testbed, results, rounds, baseline, Path(status["config"]))
+        _measure_lab(testbed, results, rounds, baseline, Path(status["config"]))
 
 
-def measure_lab(testbed: Testbed, results: Results, rounds: int, baseline: Path | None, config: Path) -> None:
-    """Measure the backups of a running lab."""
+def _measure_lab(testbed: Testbed, results: Results, rounds: int, baseline: Path | None, config: Path) -> None:
     tools = [("drkit", DRKIT), *([(_BASELINE, str(baseline.absolute()))] if baseline else [])]
     backups = [(tool, _prepare_backup(testbed, config, tool, program)) for tool, program in tools]
     for case in (FIRST, *[AGAIN] * rounds):

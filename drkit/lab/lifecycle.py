@@ -43,6 +43,7 @@ from drkit.vault.borg_command import vault_identity
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
 
     from docker import DockerClient
     from docker.models.containers import Container
@@ -176,6 +177,7 @@ def _ensure_images(
 ) -> dict[str, str]:
     """Build all missing images at the same time, and return the containers' image tags by recipe name."""
     tags: dict[str, str] = {}
+    preload = workload and not spec.k3s and containers.find_lab(engine, spec.name) is None
 
     def ensure_one(name: str) -> None:
         if name == NODE_IMAGE:
@@ -183,14 +185,18 @@ def _ensure_images(
         else:
             tags[name] = ensure_image(engine, read_recipe(name), reporter)
 
+    def save_workload() -> Path:
+        return artifacts.save_archive(sorted(artifacts.ensure_images(engine, reporter).values()))
+
     def ensure_workload() -> None:
-        if workload:
+        if preload:
+            save_workload()  # early, while the node image is built
+        elif workload:
             artifacts.ensure_images(engine, reporter)
 
     concurrently(ensure_workload, *(partial(ensure_one, name) for name in required_recipes(spec)))
-    if workload and not spec.k3s and containers.find_lab(engine, spec.name) is None:
-        archive = artifacts.save_archive(sorted(artifacts.ensure_images(engine, reporter).values()))
-        tags[NODE_IMAGE] = ensure_preloaded(engine, tags[NODE_IMAGE], archive, reporter)
+    if preload:
+        tags[NODE_IMAGE] = ensure_preloaded(engine, tags[NODE_IMAGE], save_workload(), reporter)
     return tags
 
 
