@@ -182,7 +182,7 @@ def open_(
         )
         return
     for command in commands:
-        print(f"check that you trust this command, which the bundle's drkit.yaml runs: {printable(command)}")
+        print(f"check that you trust what the bundle runs: {printable(command)}")
     print(f"written, unencrypted: {printable(str(into))}")
     print(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
 

@@ -101,7 +101,7 @@ def locate_volume(claim: Claim, claims: Mapping[Claim, Object], volumes: Mapping
         )
     spec = volume.get("spec") or {}
     path = str((spec.get("local") or spec.get("hostPath") or {}).get("path") or "")
-    hosts = _affinity_hosts(spec)
+    hosts = affinity_hosts(spec)
     if spec.get("volumeMode") == "Block":
         raise SourceFailed(
             f"the volume of {label} is a raw block device, which has no files",
@@ -123,7 +123,8 @@ def is_bound(claim: Object, volume: Object) -> bool:
     return not owner.get("uid") or bool(owner["uid"] == claim["metadata"].get("uid"))
 
 
-def _affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
+def affinity_hosts(spec: Mapping[str, Any]) -> list[str]:
+    """Return the hostname labels that the spec of a PersistentVolume is pinned to."""
     return [
         str(value)
         for term in fields.items(spec, "nodeAffinity", "required", "nodeSelectorTerms")
@@ -288,6 +289,8 @@ class VolumeDirectory:
     node: Node
     path: str
     is_mount: bool = False
+    is_unpinned: bool = False
+    """Whether a pod on another node would get that node's directory instead."""
 
     def require_mounted(self) -> None:
         """Raise ``SourceFailed`` if the kubelet has unmounted the volume, so that the path shows the node's disk."""
@@ -348,7 +351,7 @@ class ClaimAccess:
         claim, location = self.read()
         node_name = self.node_name(preferred_node)
         if location is not None:
-            yield VolumeDirectory(node=self._node(node_name), path=location.path)
+            yield VolumeDirectory(node=self._node(node_name), path=location.path, is_unpinned=not location.node)
             return
         for leftover in filter(_is_mount_pod, self._pods()):
             self._delete(fields.name(leftover))
@@ -378,7 +381,10 @@ class ClaimAccess:
     def _node(self, name: str) -> Node:
         node = self.connect(name)
         if node is None:
-            raise SourceFailed(f"the volume of {self} is on {name}, which is not a node of the cluster")
+            raise SourceFailed(
+                f"the volume of {self} is on {name}, which is not a node of the cluster",
+                "recreate its PersistentVolume with a nodeAffinity for an existing node",
+            )
         return node
 
     def _find_mount(self, pods: list[Object], claim: Object, *, writable: bool) -> VolumeDirectory | None:
@@ -406,7 +412,8 @@ class ClaimAccess:
             if error.status != HTTPStatus.CONFLICT:  # a conflict comes from a retry of this request
                 raise SourceFailed(
                     f"no pod mounts {self}, and drkit cannot start one: {error.message}",
-                    f"allow it: kubectl apply -n {self.claim[0]} -f drkit/cluster/rbac-volumes.yaml",
+                    f"allow it: kubectl apply -n {self.claim[0]} -f drkit/cluster/rbac-volumes.yaml;"
+                    " for CronJobs, run drkit cronjobs render and apply the result",
                 ) from error
 
     def _wait_for_mount(self, name: str, claim: Object, *, writable: bool) -> VolumeDirectory:

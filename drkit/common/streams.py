@@ -158,11 +158,13 @@ class TeeReader:
 
     def __init__(self, incoming: TarInput, write: Write) -> None:
         self._incoming, self._write = incoming, write
+        self.size = 0
 
     def read(self, size: int) -> bytes:
         block = self._incoming.read(size)
         if block:
             self._write(block)
+            self.size += len(block)
         return block
 
 

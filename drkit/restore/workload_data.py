@@ -114,6 +114,8 @@ class VolumeSteps:
             api.patch(claim_path, {"metadata": {"annotations": {LOADING_ANNOTATION: call.restore}}})
             self._unpack(call, directory)
             directory.require_mounted()
+            if directory.is_unpinned and len(self._machines.planned) > 1:
+                call.warn(f"{source.name} is a hostPath with its files only on {node.name}: pin its pods to that node")
         self._admin_api.api(call).patch(claim_path, {"metadata": {"annotations": {LOADING_ANNOTATION: None}}})
         return result
 
@@ -333,7 +335,9 @@ def select_writes(
             "rename these entries in the volume, then restore again",
         )
     if prefer == KEEP_EXISTING:
-        return {name: file for name, file in writes.items() if name not in current}
+        # SQLite would replay an old log into the newer database, and corrupt it.
+        logs = {name + suffix for name in conflicts for suffix in ("-wal", "-shm", "-journal")}
+        return {name: file for name, file in writes.items() if name not in current and name not in logs}
     if conflicts and prefer != FROM_BACKUP:
         raise TargetNotEmpty(
             f"files exist and differ from the backup: {format_names(conflicts)}; nothing was changed",

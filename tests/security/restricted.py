@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from drkit.postgres.scratch.sandbox_supervisor import SeccompFilter
+from drkit.common.seccomp import SeccompFilter
 from drkit.schedule import daemon
 
 ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM

@@ -8,9 +8,8 @@ from __future__ import annotations
 import os
 import re
 import select
-import sqlite3
 import time
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +17,7 @@ from drkit.backup.datastore import etcd_snapshot
 from drkit.backup.datastore.detect import require_bootstrap_key
 from drkit.cluster.k3s import API_PORT
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.common.state import workspace
+from drkit.common.sqlite_sandbox import query_sqlite
 from drkit.common.streams import PipeReader, TeeReader, filter_output
 from drkit.common.text_format import join_host_port
 
@@ -308,18 +307,7 @@ def fingerprint_sqlite(source: DatabaseInput, parent: Path) -> SqliteFingerprint
     Raises:
         VerificationFailed: the database is damaged, or is not kine's.
     """
-    with workspace(parent) as directory:
-        path = directory / "state.db"
-        with path.open("wb") as file:
-            while block := source.read(_BLOCK):
-                file.write(block)
-        try:
-            with closing(sqlite3.connect(f"file:{path}?mode=ro&immutable=1", uri=True)) as database:
-                return parse_sqlite_fingerprint(
-                    [str(database.execute(query).fetchone()[0]) for query in SQLITE_QUERIES]
-                )
-        except sqlite3.Error as error:
-            raise VerificationFailed(f"the SQLite database is damaged: {error}") from error
+    return parse_sqlite_fingerprint(query_sqlite(source, parent, SQLITE_QUERIES))
 
 
 @contextmanager

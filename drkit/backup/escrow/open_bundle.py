@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.backup.escrow import bundle, export_bundle
 from drkit.backup.escrow.bundle import CONFIG
 from drkit.backup.escrow.collect_keys import find_secret_references
+from drkit.cluster.kube.kubeconfig import describe_local_actions
 from drkit.common import state
 from drkit.common.config import loader
 from drkit.common.config.sections import DnsName, Secret
@@ -105,18 +107,35 @@ def configured_commands(escrow: Bundle) -> tuple[str, ...]:
                 "this bundle may be forged: use another copy. If it is yours and was exported incomplete,"
                 " extract it by hand: age --decrypt -i IDENTITY BUNDLE | tar -xz",
             )
-    commands = [
-        (reference.name, reference.value.command)
-        for reference in find_secret_references(config)
-        if isinstance(reference.value, Secret)
+    lines = [
+        f"{name}: {shlex.join(command) if isinstance(command, list) else command}"
+        for name, command in _command_settings(config)
+        if command
     ]
-    commands += [
-        (f"clusters.{target}.dns", record.command)
-        for target, settings in config.clusters.items()
-        for record in settings.dns
-        if isinstance(record, DnsName)
-    ]
-    return tuple(f"{name}: {shlex.join(command)}" for name, command in commands if command is not None)
+    # Every file, because the configuration can spell the kubeconfig's path in many ways.
+    for name, content in escrow.files.items():
+        lines += [f"{name}: {action}" for action in describe_local_actions(Path(name), content)]
+    return tuple(lines)
+
+
+def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
+    """Yield each setting that chooses a program to run: here, in a pod, on a new server or on a vault's host."""
+    for reference in find_secret_references(config):
+        if isinstance(reference.value, Secret):
+            yield reference.name, reference.value.command
+    for index, entry in enumerate(config.command_sources):
+        for name, command in entry.commands or ():
+            yield f"command_sources.{index}.commands.{name}", command
+    for name, target in config.clusters.items():
+        yield from ((f"clusters.{name}.dns", record.command) for record in target.dns if isinstance(record, DnsName))
+        for key, value in target.k3s.model_dump(exclude_defaults=True).items():
+            yield f"clusters.{name}.k3s.{key}", value
+    for name, vault in config.vaults.items():
+        if not re.fullmatch(r"borg[-.\d]*", vault.remote_path or "borg"):
+            yield f"vaults.{name}.remote_path", vault.remote_path
+    programs = config.postgresql.model_dump(mode="json", include={"bin_dirs", "scratch_image"}, exclude_defaults=True)
+    yield from ((f"postgresql.{key}", value) for key, value in programs.items())
+    yield "drills.k3s_binary", config.drills.k3s_binary
 
 
 def extract_bundle(escrow: Bundle, directory: Path) -> None:

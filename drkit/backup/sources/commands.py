@@ -52,8 +52,9 @@ class CommandSource:
             "services": self._services(pod.pod),
             "unit": pod.preset.unit,
         }
+        room = pod.free_bytes()
         with pod.dump() as stream:
-            yield _DumpStream(stream, facts)
+            yield _DumpStream(stream, facts, self.name, room)
 
     def covered_claims(self) -> set[Claim]:
         """Return the claims that need no other backup; none if the pod is not found."""
@@ -75,12 +76,16 @@ class CommandSource:
 class _DumpStream:
     stream: FilteredStream
     facts: dict[str, Any]
+    name: str
+    room: int | None
 
     def fileno(self) -> int:
         return self.stream.fileno()
 
     def finish(self) -> None:
         self.stream.finish()
+        if self.room is not None and self.stream.details()["bytes"] > self.room:
+            self.facts["warnings"] = [f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"]
 
     def details(self) -> dict[str, Any]:
         counts = dict(self.stream.details()["counts"])

@@ -7,7 +7,15 @@ trap 'status=$?; trap "" TERM PIPE; undo >/dev/null 2>&1 || :; rm -rf "$work" ||
 trap 'trap "" TERM; exit 143' TERM PIPE
 
 fail() { printf '%s\n' "$1" >&2; exit 1; }
-scratch() { [ "$work" ] || work=$(mktemp -d "${TMPDIR:-/tmp}/drkit.XXXXXX"); }
+
+# /dev/shm is small, but writable even if the root file system is read-only.
+scratch() {
+    for parent in "${TMPDIR:-/tmp}" /var/tmp /dev/shm; do
+        [ "$work" ] || work=$(mktemp -d "$parent/drkit.XXXXXX" 2>/dev/null) || :
+    done
+    [ "$work" ] || fail "cannot create a temporary directory: mount an emptyDir at /tmp"
+}
+room() { scratch; df -Pk "$work"; }
 
 program() {
     for name; do command -v "$name" && return; done
@@ -26,7 +34,7 @@ setting() {
 # drkit withholds the last bytes until the checksum matches, so a dump of the right size is intact.
 receive() {
     scratch
-    head -c "$1" >"$work/dump"
+    head -c "$1" >"$work/dump" || fail "no room for $1 bytes in $work: mount an emptyDir at /tmp"
     [ "$(wc -c <"$work/dump")" -eq "$1" ] || fail "the dump arrived incomplete"
     shift
     restore "$@" >&2 </dev/null

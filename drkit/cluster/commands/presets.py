@@ -7,10 +7,6 @@ from __future__ import annotations
 
 import io
 import re
-import shutil
-import sqlite3
-import time
-from contextlib import closing
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
@@ -18,7 +14,7 @@ from tempfile import gettempdir
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import VerificationFailed
-from drkit.common.state import workspace
+from drkit.common.sqlite_sandbox import count_sqlite_rows
 
 if TYPE_CHECKING:
     from drkit.common.tar import TarInput
@@ -31,7 +27,6 @@ OPLOG = ".oplog"
 _BLOCK = 1024 * 1024
 _MAX_TABLES, _MAX_NAME = 20_000, 255
 _MAX_DOCUMENT_BYTES = 17 * 1024 * 1024
-_SQLITE_SECONDS = 3600
 _IDENTIFIER = rb"`(?:[^`]|``)++`"
 _INSERT = re.compile(rb"INSERT INTO %b (?:\((?:%b|, )++\) )?VALUES" % (_IDENTIFIER, _IDENTIFIER))
 _NAMESPACE = re.compile(rb"\x02db\0.{4}([^\0]*)\0\x02collection\0.{4}([^\0]*)\0\x08EOF\0(.)", re.DOTALL)
@@ -211,37 +206,7 @@ def count_redis_keys(keyspace: bytes) -> dict[str, int]:
 
 
 def _read_sqlite(dump: io.BufferedReader) -> dict[str, int]:
-    with workspace(Path(gettempdir())) as directory:
-        path = directory / "dump"
-        with path.open("wb") as file:
-            shutil.copyfileobj(dump, file)
-        try:
-            with closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as database:
-                return _count_sqlite_rows(database)
-        except (sqlite3.Error, UnicodeError) as error:
-            raise VerificationFailed(f"cannot read the SQLite database: {error}") from error
-
-
-def _count_sqlite_rows(database: sqlite3.Connection) -> dict[str, int]:
-    """Count rows with the precautions of https://sqlite.org/security.html, without views and virtual tables."""
-    deadline = time.monotonic() + _SQLITE_SECONDS
-    database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
-    database.executescript("PRAGMA trusted_schema = OFF; PRAGMA cell_size_check = ON")
-    # quick_check and count(*) need the application's collations to exist, but not their order.
-    for _, name in database.execute("PRAGMA collation_list").fetchall():
-        if name.upper() not in {"BINARY", "NOCASE", "RTRIM"}:
-            database.create_collation(name, lambda *_: -1)
-    try:
-        (verdict,) = database.execute("PRAGMA quick_check(1)").fetchone()
-    except sqlite3.OperationalError as error:
-        if not re.search("no such|unknown function|unsafe use", str(error)):
-            raise
-        verdict = "ok"  # the schema needs the application's own functions; counting still walks every table
-    if verdict != "ok":
-        raise VerificationFailed(f"the SQLite database is damaged: {verdict}")
     counts: dict[str, int] = {}
-    for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0").fetchall():
-        quoted = str(name).replace('"', '""')
-        query = f'SELECT count(*) FROM "{quoted}" NOT INDEXED'  # noqa: S608 - quoted above
-        counts[_add_table(counts, str(name).encode())] = database.execute(query).fetchone()[0]
+    for name, rows in count_sqlite_rows(dump, Path(gettempdir())).items():
+        counts[_add_table(counts, name.encode(errors="replace"))] += rows
     return counts

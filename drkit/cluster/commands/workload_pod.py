@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -31,20 +32,25 @@ _BLOCK = 256 * 1024
 
 
 def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
-    """Return the workload's first running pod.
+    """Return the workload's first running pod. Of a StatefulSet, only the first ordinal counts.
 
     Raises:
         SourceFailed: no pod is running, or the configured container does not exist.
     """
+    in_namespace = list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods")
     pods = [
         pod
-        for pod in list_if_served(api, f"/api/v1/namespaces/{entry.namespace}/pods")
+        for pod in in_namespace
         if f"{entry.namespace}/{_workload_name(pod)}" == entry.workload
+        and _is_first_replica(api, pod)
         and fields.text(pod, "status", "phase") == "Running"
         and not fields.text(pod, "metadata", "deletionTimestamp")
     ]
     if not pods:
-        raise SourceFailed(f"{entry.workload} has no running pod", f"check it: kubectl get pods -n {entry.namespace}")
+        raise SourceFailed(
+            f"{entry.workload} has no running pod",
+            f"a StatefulSet needs its first pod; check: kubectl get pods -n {entry.namespace}",
+        )
     pod = min(pods, key=fields.name)
     containers = fields.items(pod, "spec", "containers")
     if entry.container:
@@ -55,6 +61,16 @@ def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPo
     preset = PRESETS[entry.preset]
     servers = [item for item in containers if preset.is_server and PRESETS[preset_for_image(item["image"])] is preset]
     return WorkloadPod(api, entry, pod, (servers or containers)[0])
+
+
+def _is_first_replica(api: KubeClient, pod: Object) -> bool:
+    """Return False for the later pods of a StatefulSet, which are replicas or have other data."""
+    if not any(owner["kind"] == "StatefulSet" for owner in fields.items(pod, "metadata", "ownerReferences")):
+        return True
+    name = _workload_name(pod)
+    owners = list_if_served(api, f"/apis/apps/v1/namespaces/{fields.namespace(pod)}/statefulsets")
+    starts = (fields.integer(owner, "spec", "ordinals", "start") for owner in owners if fields.name(owner) == name)
+    return fields.name(pod) == f"{name}-{next(starts, 0)}"
 
 
 def _workload_name(pod: Object) -> str:
@@ -110,15 +126,22 @@ class WorkloadPod:
         with self._execute(self.preset.command("probe", *self._arguments())) as running:
             return _drain_and_finish(running)
 
+    def free_bytes(self) -> int | None:
+        """Return the room that the container has to receive a dump, or None if it does not report it."""
+        with suppress(SourceFailed), self._execute(self.preset.command("room")) as running:
+            if available := re.search(rb" (\d{1,18}) +\d{1,3}% /", _drain_and_finish(running)):
+                return int(available[1]) * 1024
+        return None
+
     @contextmanager
     def dump(self) -> Iterator[FilteredStream]:
-        """Stream a dump. Its details are ``counts``, the records by table."""
+        """Stream a dump. Its details are ``counts``, the records by table, and ``bytes``."""
         keys = presets.count_redis_keys(self.probe()) if self.preset.name == "redis" else {}
         with self._execute(self.preset.command("backup", *self._arguments())) as running:
 
             def copy(write: Write) -> dict[str, Any]:
                 reader = TeeReader(PipeReader(running.fileno()), write)
-                return {"counts": keys | presets.count_records(self.preset.name, reader)}
+                return {"counts": keys | presets.count_records(self.preset.name, reader), "bytes": reader.size}
 
             with background_stream(copy, running.abort, running.finish) as stream:
                 yield stream

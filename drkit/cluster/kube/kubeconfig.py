@@ -13,14 +13,17 @@ from __future__ import annotations
 import base64
 import json
 import os
+import shlex
 import ssl
 import threading
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
+from drkit.cluster.kube import fields
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import ConfigurationError
@@ -114,6 +117,20 @@ def parse_remote_kubeconfig(path: Path, content: bytes, server: str) -> ApiAcces
             a reference to run code or read files on this machine.
     """
     return replace(_load_context(path, content, "", remote=True), server=server)
+
+
+def describe_local_actions(path: Path, content: bytes) -> list[str]:
+    """Return the plugins that a kubeconfig runs and the token files that it sends. Any other file has none."""
+    try:
+        users = [fields.mapping(entry, "user") for entry in fields.items(_parse_document(path, content), "users")]
+    except ConfigurationError:
+        return []
+    actions = [f"sends {user['tokenFile']} to its server" for user in users if user.get("tokenFile")]
+    for user in users:
+        with suppress(ConfigurationError):  # an invalid plugin is never run
+            plugin = _parse_plugin(path, user.get("exec"))
+            actions.append(shlex.join([*(f"{name}=..." for name in plugin.environment), *plugin.argv]))
+    return actions
 
 
 def _load_context(path: Path, content: bytes, context: str, *, remote: bool) -> ApiAccess:

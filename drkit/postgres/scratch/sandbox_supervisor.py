@@ -24,6 +24,8 @@ import termios
 from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
+from drkit.common.seccomp import ALLOW, ERRNO, SeccompFilter
+
 BUBBLEWRAP = "bubblewrap"
 LANDLOCK = "Landlock"
 
@@ -45,8 +47,7 @@ _SCOPES = 0b11
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
-# From seccomp.h, sys/socket.h and linux/sched.h.
-_ALLOW, _ERRNO, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 7
+# From sys/socket.h and linux/sched.h.
 _AF_UNIX, _SOCK_STREAM, _SOCK_TYPE_MASK = 1, 1, 0xF
 _CLONE_NAMESPACES = 0x7E020000
 _INT, _SIGN = 0xFFFFFFFF, 0x80000000
@@ -204,77 +205,33 @@ def _syscall(number: int, *arguments: object) -> int:
     return result
 
 
-class _Comparison(ctypes.Structure):
-    _fields_ = (
-        ("argument", ctypes.c_uint),
-        ("operator", ctypes.c_int),
-        ("mask", ctypes.c_uint64),
-        ("value", ctypes.c_uint64),
-    )
-
-
-class SeccompFilter:
-    """A seccomp filter under construction. All methods raise ``OSError``."""
-
-    def __init__(self, default_action: int) -> None:
-        self._library = ctypes.CDLL("libseccomp.so.2")
-        self._library.seccomp_init.restype = ctypes.c_void_p
-        self._context = ctypes.c_void_p(self._library.seccomp_init(default_action))
-
-    def add(self, action: int, call: str, *conditions: tuple[int, int, int]) -> None:
-        """Add a rule that applies if ``arguments[index] & mask == value`` for each ``(index, mask, value)``."""
-        number = self._library.seccomp_syscall_resolve_name(call.encode())
-        if number == -1:  # newer than this libseccomp
-            return
-        array = (_Comparison * len(conditions))()
-        for position, (index, mask, value) in enumerate(conditions):
-            array[position] = _Comparison(index, _MASKED_EQUAL, mask, value)
-        _check_seccomp(self._library.seccomp_rule_add_array(self._context, action, number, len(array), array))
-
-    def load(self) -> None:
-        """Apply the filter to this process and its descendants."""
-        _check_seccomp(self._library.seccomp_load(self._context))
-
-    def export(self) -> int:
-        """Return an inheritable file descriptor with the compiled filter."""
-        descriptor = os.memfd_create("seccomp", 0)
-        _check_seccomp(self._library.seccomp_export_bpf(self._context, descriptor))
-        os.lseek(descriptor, 0, os.SEEK_SET)
-        return descriptor
-
-
 def allow_list(*, connect: bool) -> SeccompFilter:
     """Return the filter for PostgreSQL's programs; only clients get ``connect``."""
-    rules = SeccompFilter(_ERRNO | errno.ENOSYS)
+    rules = SeccompFilter(ERRNO | errno.ENOSYS)
     for call in _ALLOWED_SYSCALLS.split():
-        rules.add(_ALLOW, call)
+        rules.add(ALLOW, call)
     for call in _IGNORED_SYSCALLS.split():
-        rules.add(_ERRNO, call)
-    rules.add(_ALLOW if connect else _ERRNO | errno.EACCES, "connect")
+        rules.add(ERRNO, call)
+    rules.add(ALLOW if connect else ERRNO | errno.EACCES, "connect")
     for call in ("socket", "socketpair"):  # streams only: datagrams reach any address without connect()
-        rules.add(_ALLOW, call, (0, _INT, _AF_UNIX), (1, _SOCK_TYPE_MASK, _SOCK_STREAM))
+        rules.add(ALLOW, call, (0, _INT, _AF_UNIX), (1, _SOCK_TYPE_MASK, _SOCK_STREAM))
     for call, flags in (("open", 1), ("openat", 2)):  # O_TRUNC only with write access, which Landlock always checks
         for mode in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR, os.O_WRONLY | os.O_TRUNC, os.O_RDWR | os.O_TRUNC):
-            rules.add(_ALLOW, call, (flags, os.O_ACCMODE | os.O_TRUNC, mode))
+            rules.add(ALLOW, call, (flags, os.O_ACCMODE | os.O_TRUNC, mode))
     for command in _FCNTL:
-        rules.add(_ALLOW, "fcntl", (1, _INT, command))
+        rules.add(ALLOW, "fcntl", (1, _INT, command))
     for command in (termios.TCGETS, termios.FIONREAD, termios.FIONBIO, termios.FIOCLEX):
-        rules.add(_ALLOW, "ioctl", (1, _INT, command))
-    rules.add(_ALLOW, "clone", (0, _CLONE_NAMESPACES, 0))
-    rules.add(_ALLOW, "prlimit64", (0, _INT, 0))
+        rules.add(ALLOW, "ioctl", (1, _INT, command))
+    rules.add(ALLOW, "clone", (0, _CLONE_NAMESPACES, 0))
+    rules.add(ALLOW, "prlimit64", (0, _INT, 0))
     return rules
 
 
 def signal_guard(protected: tuple[int, ...]) -> SeccompFilter:
     """Return a filter that denies signals to these processes and to groups, which Landlock allows before Linux 6.12."""
-    rules = SeccompFilter(_ALLOW)
+    rules = SeccompFilter(ALLOW)
     for pid in protected:
         for call in ("kill", "tgkill"):
-            rules.add(_ERRNO | errno.EPERM, call, (0, _INT, pid))
-    rules.add(_ERRNO | errno.ESRCH, "kill", (0, _SIGN, _SIGN))
+            rules.add(ERRNO | errno.EPERM, call, (0, _INT, pid))
+    rules.add(ERRNO | errno.ESRCH, "kill", (0, _SIGN, _SIGN))
     return rules
-
-
-def _check_seccomp(result: int) -> None:
-    if result < 0:
-        raise OSError(-result, f"seccomp: {os.strerror(-result)}")

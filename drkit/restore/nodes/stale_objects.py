@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import Operation, Resource
-from drkit.cluster.manifests.restorable import RESTORE_RECORD, strip_generated_fields, unbind_claim
-from drkit.cluster.volume_claims import Claim, UncoveredVolume, find_uncovered_volumes
+from drkit.cluster.manifests.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
+from drkit.cluster.volume_claims import Claim, UncoveredVolume, affinity_hosts, find_uncovered_volumes
 from drkit.restore.objects.suspend_workloads import (
     controller_identity,
     find_database_clients,
@@ -103,7 +103,7 @@ class CleanupPlan:
     Attributes:
         operations: the requests to send, in order; empty once the cleanup is complete.
         lost: claims whose data was on an old node's disk. They are recreated empty.
-        warnings: messages about lost bare pods and workloads pinned to an old node.
+        warnings: messages about lost bare pods, and workloads and volumes pinned to an old node.
     """
 
     operations: tuple[Operation, ...]
@@ -124,7 +124,11 @@ def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan
     return CleanupPlan(
         tuple(operations),
         tuple(lost),
-        (*_warn_of_bare_pods(objects[PODS], request), *_warn_of_pinned_workloads(objects, request)),
+        (
+            *_warn_of_bare_pods(objects[PODS], request),
+            *_warn_of_pinned_workloads(objects, request),
+            *_warn_of_static_volumes(objects[VOLUMES], request),
+        ),
     )
 
 
@@ -255,7 +259,18 @@ def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
 
 def _is_lost(volume: Object, request: CleanupRequest) -> bool:
     spec = volume.get("spec") or {}
-    return "hostPath" in spec or "local" in spec or volume["metadata"]["name"] in request.replaced_volumes
+    if not spec.keys() & {"hostPath", "local"}:
+        return volume["metadata"]["name"] in request.replaced_volumes
+    # Nothing would replace a static volume, so it stays if a new node can hold it.
+    hosts = affinity_hosts(spec)
+    return bool(provisioner(volume) or (hosts and request.nodes.isdisjoint(hosts)))
+
+
+def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
+    for volume in volumes:
+        hosts = affinity_hosts(volume["spec"])
+        if hosts and _is_lost(volume, request) and not provisioner(volume):
+            yield f"{_describe(VOLUMES, volume)} was on the missing node {hosts[0]}: create it again for a new node"
 
 
 def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:

@@ -13,6 +13,7 @@ import pytest
 
 from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.cli.checks.cluster_checks import _check_command
+from drkit.cluster.commands.workload_pod import find_workload_pod
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.points.retention import detect_shrinkage, measure_content
 from drkit.restore.objects.suspend_workloads import suspend
@@ -149,3 +150,22 @@ def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp
     assert not (tmp_path / "db").exists()
     assert not pod.restore(entry)
     assert pod.result == {"rows": 5}
+
+
+def test_later_pod_of_a_stateful_set_never_stands_in_for_the_first(pod: CommandPod) -> None:
+    entry, api = pod.source(preset="redis").entry, cast("Any", pod)
+    pod.pod["metadata"].update(name="db-1", ownerReferences=[{"kind": "StatefulSet", "name": "db"}])
+    with pytest.raises(SourceFailed, match="no running pod"):
+        find_workload_pod(api, entry)
+    pod.pod["metadata"]["name"] = "db-0"
+    assert find_workload_pod(api, entry).container["name"] == "db"
+
+
+def test_backup_warns_if_the_pod_could_not_receive_the_dump(pod: CommandPod, tmp_path: Path) -> None:
+    commands = {"backup": ["head", "-c", "5000", "/dev/zero"], "restore": ["cat"]}
+    assert find_workload_pod(cast("Any", pod), pod.source(commands=commands).entry).free_bytes()
+    assert "warnings" not in pod.back_up(commands=commands).details
+    (tmp_path / "df").write_text("#!/bin/sh\necho 'shm 65536 65532 4 100% /dev/shm'")
+    (tmp_path / "df").chmod(0o755)
+    pod.env["PATH"] = f"{tmp_path}:/usr/bin:/bin"
+    assert "no room" in pod.back_up(commands=commands).details["warnings"][0]

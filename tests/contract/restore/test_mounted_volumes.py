@@ -29,6 +29,7 @@ from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.signing import load_verifier
+from drkit.restore.workload_data import select_writes
 from tests.contract.api_server import memory_api, resource
 from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.memory_vault import MemoryVault, store_source
@@ -292,3 +293,10 @@ def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
 def test_missing_claim_makes_the_restore_of_its_files_partial(live: Live, node: KubeletNode) -> None:
     node.cluster.claim["metadata"]["name"] = "other"
     assert "claim docfast/uploads not found" in live.restore(expect=3)
+
+
+def test_old_log_is_not_restored_beside_a_newer_database() -> None:
+    old = volume_archive.VolumeFile(name="", mode=0o100644, size=1, modified=0, digest=b"old", start=0, end=0)
+    backup = dict.fromkeys(("db", "db-wal", "deleted", "deleted-wal"), old)
+    writes = select_writes(backup, {"db": replace(old, digest=b"new")}, prefer="existing")
+    assert list(writes) == ["deleted", "deleted-wal"]

@@ -282,3 +282,36 @@ def test_invalid_identity_is_reported_without_its_content(text: str, tmp_path: P
         bundle.decrypt(bundle.ARMOR_BEGIN.encode(), file)
     assert raised.value.exit_code == 4
     assert "NONSENSE" not in raised.value.message
+
+
+def test_every_program_that_a_bundle_chooses_is_reported() -> None:
+    config = b"""
+cluster: {kubeconfig: keys/../keys/other, token: {command: fetch token}}
+vaults:
+  cluster: {url: a, passphrase: {file: keys/a}, remote_path: borg-1.4}
+  databases: {url: b, passphrase: {file: keys/a}, remote_path: evil}
+command_sources: [{workload: shop/db, commands: {backup: [dump, it], restore: [load]}}]
+clusters: {spare: {servers: [{name: a, address: 192.0.2.1}], k3s: {installer: "https://evil.example/k3s"}}}
+"""
+    kubeconfig = b"""
+users:
+- 7
+- user: {tokenFile: /etc/shadow}
+- user: {exec: {apiVersion: client.authentication.k8s.io/v1, command: sh, args: [x], env: [{name: ENV, value: s}]}}
+"""
+    files = {
+        "drkit.yaml": config,
+        "keys/other": kubeconfig,
+        "keys/a": b"\xff",
+        "keys/b": b"2026-99-99",
+        "keys/c": b"!!bool x",
+    }
+    assert open_bundle.configured_commands(bundle.Bundle({}, files)) == (
+        "cluster.token: fetch token",
+        "command_sources.0.commands.backup: dump it",
+        "command_sources.0.commands.restore: load",
+        "clusters.spare.k3s.installer: https://evil.example/k3s",
+        "vaults.databases.remote_path: evil",
+        "keys/other: sends /etc/shadow to its server",
+        "keys/other: ENV=... sh x",
+    )

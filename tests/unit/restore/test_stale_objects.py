@@ -50,7 +50,11 @@ def local_volume(name: str, claim: str) -> Object:
         "claimRef": {"namespace": "app", "name": claim},
         "capacity": {"storage": "1Gi"},
     }
-    return make_object(stale_objects.VOLUMES, name, spec=spec, metadata={"finalizers": ["kubernetes.io/pv-protection"]})
+    metadata = {
+        "finalizers": ["kubernetes.io/pv-protection"],
+        "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"},
+    }
+    return make_object(stale_objects.VOLUMES, name, spec=spec, metadata=metadata)
 
 
 def bound_claim(name: str, volume: str) -> Object:
@@ -344,3 +348,16 @@ def test_network_volume_stays_bound_unless_it_is_replaced() -> None:
 def test_lease_of_a_primary_is_deleted_even_if_its_clock_was_ahead() -> None:
     lease = make_object(stale_objects.LEASES, "db", spec={"holderIdentity": "db-1", "renewTime": NEW})
     assert ("delete", "Lease app/db") in planned_operations(lease)
+
+
+def test_static_volume_stays_bound_if_a_new_node_can_hold_it() -> None:
+    volume = local_volume("pv", "files")
+    del volume["metadata"]["annotations"]
+    objects = by_kind(volume, bound_claim("files", "pv"))
+    assert not plan_cleanup(objects, REQUEST).lost
+    host = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["w1"]}
+    volume["spec"]["nodeAffinity"] = {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}}
+    assert not plan_cleanup(objects, replace(REQUEST, nodes=frozenset({"w1"}))).lost
+    renamed = plan_cleanup(objects, replace(REQUEST, nodes=frozenset({"new1"})))
+    assert renamed.lost
+    assert renamed.warnings == ("PersistentVolume pv was on the missing node w1: create it again for a new node",)
