@@ -1,0 +1,1 @@
+"""The image and the objects of the volume tests."""

@@ -1,0 +1,78 @@
+"""A stand-in for the node plugin of Hetzner's CSI driver. It bind-mounts a directory instead of a block device.
+
+Field numbers are those of csi.proto (CSI 1.x) and of k8s.io/kubelet, pkg/apis/pluginregistration/v1/api.proto.
+"""
+
+import socketserver
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+DRIVER = b"csi.hetzner.cloud"
+SOCKET = Path("/registry/csi-stand-in.sock")
+PUBLISH = 'mkdir -p "$2" && { mountpoint -q "$2" || mount --bind -o "$3" "/var/lib/csi-stand-in/$1" "$2"; }'
+UNPUBLISH = '{ ! mountpoint -q "$1" || umount "$1"; } && rm -df "$1"'
+
+
+def field(number: int, value: bytes) -> bytes:
+    """Encode a protobuf field of less than 128 bytes."""
+    return bytes([number << 3 | 2, len(value)]) + value
+
+
+def decode(message: bytes) -> dict[int, bytes]:
+    stream, fields = iter(message), {}
+    for tag in stream:
+        number = 0
+        for position, byte in enumerate(stream):
+            number |= (byte & 127) << 7 * position
+            if byte < 128:
+                break
+        fields[tag >> 3] = bytes(next(stream) for _ in range(number)) if tag & 7 == 2 else b"%d" % number
+    return fields
+
+
+def run_on_node(script: str, *arguments: bytes) -> None:
+    subprocess.run(["nsenter", "-t", "1", "-m", "sh", "-c", script, "sh", *arguments], check=True)
+
+
+def call(method: bytes, request: dict[int, bytes]) -> bytes:
+    node, location = (argument.encode() for argument in sys.argv[1:])
+    match method:
+        case b"GetInfo":
+            return field(1, b"CSIPlugin") + field(2, DRIVER) + field(4, b"1.0.0")
+        case b"NodeGetInfo":
+            return field(1, node) + field(3, field(1, field(1, DRIVER + b"/location") + field(2, location)))
+        case b"NodePublishVolume":
+            run_on_node(PUBLISH, request[1], request[4], b"ro" if 6 in request else b"rw")
+        case b"NodeUnpublishVolume":
+            run_on_node(UNPUBLISH, request[2])
+    return b""
+
+
+class GrpcHandler(socketserver.BaseRequestHandler):
+    """Answers unary calls. A failure closes the connection, and the kubelet retries."""
+
+    def handle(self) -> None:
+        config = import_module("h2.config").H2Configuration(client_side=False)  # h2 exists only in the image
+        connection = import_module("h2.connection").H2Connection(config)
+        connection.initiate_connection()
+        method = body = b""
+        while data := self.request.recv(65536):
+            for event in connection.receive_data(data):
+                match type(event).__name__:
+                    case "RequestReceived":
+                        method, body = dict(event.headers)[b":path"].rpartition(b"/")[2], b""
+                    case "DataReceived":
+                        body += event.data
+                    case "StreamEnded":
+                        reply, stream = call(method, decode(body[5:])), event.stream_id
+                        connection.send_headers(stream, [(":status", "200"), ("content-type", "application/grpc")])
+                        connection.send_data(stream, len(reply).to_bytes(5, "big") + reply)
+                        connection.send_headers(stream, [("grpc-status", "0")], end_stream=True)
+            self.request.sendall(connection.data_to_send())
+
+
+if __name__ == "__main__":
+    SOCKET.unlink(missing_ok=True)
+    socketserver.ThreadingUnixStreamServer(str(SOCKET), GrpcHandler).serve_forever()
