@@ -457,7 +457,8 @@ def build_mount_pod(claim: Object, preferred_node: str) -> Object:
         "name": "pause",
         "image": _IMAGE,
         "volumeMounts": [{"name": "data", "mountPath": "/data", "readOnly": True}],
-        "resources": {"limits": {"cpu": "10m", "memory": "32Mi"}},
+        # The limit also throttles the container's start, and the volume is not released before that ends.
+        "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": "100m", "memory": "32Mi"}},
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
     term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [preferred_node]}]}

@@ -31,6 +31,7 @@ from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import UNVERIFIED
 from drkit.restore.engine.step_graph import DumpDetails, VolumeDetails
+from drkit.restore.nodes.server_access import node_successors
 from drkit.restore.objects.suspend_workloads import resume_patch
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
@@ -190,8 +191,7 @@ class VolumeSteps:
 
     def _select_node(self, api: KubeApi, call: StepCall) -> str:
         old = call.step.details_as(VolumeDetails).node
-        successor = next((name for name, planned in self._machines.planned.items() if planned.node == old), None)
-        preferred = old if successor is None else self._machines.machine(successor, call).name
+        preferred = node_successors(self._machines, call).get(old, old)
         return choose_node(inventory.list_nodes(api), preferred)
 
     def _connect(self, node_name: str, call: StepCall, stack: ExitStack) -> Node | None:

@@ -48,7 +48,12 @@ class CsiController:
         with self._project.lock:
             return {server["name"]: server for server in self._project.resources["servers"].values()}
 
-    def connect(self, server: str) -> KubeClient:
+    def _find_server(self, planned: str) -> str:
+        """Return the name of a server, to which a restore adds a suffix, or an empty string."""
+        return next((name for name in self.servers() if name.startswith(planned)), "")
+
+    def connect(self, planned: str) -> KubeClient:
+        server = self._find_server(planned)
         address = self.servers()[server]["public_net"]["ipv4"]["ip"]
         content = self._run(server, f"cat {_KUBECONFIG}")
         return connect(parse_remote_kubeconfig(_KUBECONFIG, content, f"https://{address}:6443"), FAIL_FAST_LIMITS)
@@ -73,7 +78,7 @@ class CsiController:
     def _serve(self, server: str, done: threading.Event) -> None:
         api = None
         while not done.wait(1 if api else 3):
-            if server not in self.servers():
+            if not self._find_server(server):
                 continue
             try:
                 api = api or self.connect(server)

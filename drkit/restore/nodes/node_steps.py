@@ -38,7 +38,7 @@ from drkit.restore.nodes.restore_datastore import (
     start_api_only,
 )
 from drkit.restore.nodes.rewrite_config import rewrite_node_config
-from drkit.restore.nodes.server_access import planned_nodes
+from drkit.restore.nodes.server_access import node_successors, planned_nodes
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
 
@@ -253,6 +253,7 @@ class NodeSteps:
             replaced_volumes=frozenset(pending.replaced_volumes),
             nodes=frozenset(self._machines.machine(name, call).name for name in self._machines.planned),
             restored_claims=pending.claims,
+            successors=node_successors(self._machines, call),
         )
         cleanup = cluster_api.remove_stale_objects(api, request)
         for volume in cleanup.lost:

@@ -127,6 +127,11 @@ class TargetMachines:
         return copy.read_text()
 
 
+def node_successors(machines: TargetMachines, call: StepCall) -> dict[str, str]:
+    """Return the name of the new node that replaces each old one. All ``server`` steps must be done."""
+    return {node.node: machines.machine(name, call).name for name, node in machines.planned.items() if node.node}
+
+
 def planned_nodes(plan: RestorePlan, action: str = cluster_plan.PROVISION) -> dict[str, NodeDetails]:
     """Return the details of an action that runs on every machine, by machine name, starting with the first server."""
     return {node.name: node for node in plan.details_of(action, NodeDetails)}

@@ -6,8 +6,9 @@ object is stale only if it predates the backup: a new node is never stale, even 
 
 from __future__ import annotations
 
+import copy
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -85,6 +86,7 @@ class CleanupRequest:
         nodes: the names of the new nodes, if known.
         restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
         replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
+        successors: the new node for each old node's name.
     """
 
     restore: str
@@ -94,6 +96,7 @@ class CleanupRequest:
     nodes: frozenset[str] = frozenset()
     restored_claims: frozenset[Claim] = frozenset()
     replaced_volumes: frozenset[str] = frozenset()
+    successors: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -172,7 +175,7 @@ def _update_record(
     objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
 ) -> Iterator[Operation]:
     """Record the restore id and the claims to recreate, so that a crash after their deletion loses nothing."""
-    recorded, pending = _recorded_claims(objects, request), _claims_to_recreate(objects, lost)
+    recorded, pending = _recorded_claims(objects, request), _objects_to_recreate(objects, request, lost)
     if recorded is not None and pending.keys() <= recorded.keys():
         return
     config_map = build_restore_record(request.restore, claims=json.dumps({**pending, **(recorded or {})}))
@@ -189,9 +192,18 @@ def build_restore_record(restore_id: str, **data: str) -> Object:
     }
 
 
-def _claims_to_recreate(objects: ObjectsByKind, lost: Iterable[UncoveredVolume]) -> dict[str, Object]:
+def _objects_to_recreate(
+    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
+) -> dict[str, Object]:
+    """Return the lost claims, after their static volumes, whose node affinity cannot be patched."""
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    return {
+    names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if _namespaced_name(claim) in lost_claims}
+    volumes = {
+        fields.name(volume): strip_generated_fields(moved)
+        for volume in objects[VOLUMES]
+        if fields.name(volume) in names and (moved := move_static_volume(volume, request.successors)) != volume
+    }
+    return volumes | {
         "/".join(_namespaced_name(claim)): strip_generated_fields(claim)
         for claim in objects[CLAIMS]
         if _namespaced_name(claim) in lost_claims
@@ -257,6 +269,18 @@ def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
     return obj
 
 
+def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
+    """Pin a PersistentVolume without a provisioner to the successor of its node. Other objects stay as they are."""
+    if obj.get("kind") != VOLUMES.kind or provisioner(obj) or not obj["spec"].keys() & {"hostPath", "local"}:
+        return obj
+    moved = copy.deepcopy(obj)
+    for term in fields.items(moved, "spec", "nodeAffinity", "required", "nodeSelectorTerms"):
+        for expression in term.get("matchExpressions") or ():
+            if expression["key"] == _HOSTNAME_LABEL and expression["operator"] == "In":
+                expression["values"] = [successors.get(host, host) for host in expression["values"]]
+    return moved
+
+
 def _is_lost(volume: Object, request: CleanupRequest) -> bool:
     spec = volume.get("spec") or {}
     if not spec.keys() & {"hostPath", "local"}:
@@ -269,7 +293,12 @@ def _is_lost(volume: Object, request: CleanupRequest) -> bool:
 def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
     for volume in volumes:
         hosts = affinity_hosts(volume["spec"])
-        if hosts and _is_lost(volume, request) and not provisioner(volume):
+        if (
+            hosts
+            and _is_lost(volume, request)
+            and not provisioner(volume)
+            and request.successors.keys().isdisjoint(hosts)
+        ):
             yield f"{_describe(VOLUMES, volume)} was on the missing node {hosts[0]}: create it again for a new node"
 
 
@@ -315,10 +344,12 @@ def _recreate_claims(
         if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
     existing = {_namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
-    to_recreate = {**_claims_to_recreate(objects, lost), **(_recorded_claims(objects, request) or {})}
-    for claim in to_recreate.values():
-        if _namespaced_name(claim) not in existing:
-            yield Operation("apply", _path(CLAIMS, claim), _describe(CLAIMS, claim), claim)
+    to_recreate = {**_objects_to_recreate(objects, request, lost), **(_recorded_claims(objects, request) or {})}
+    existing |= {_namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
+    for obj in to_recreate.values():
+        kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
+        if _namespaced_name(obj) not in existing:
+            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj)
 
 
 def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:

@@ -30,6 +30,7 @@ from drkit.restore.engine.step_graph import DumpDetails, PendingDataDetails, Pos
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
+from drkit.restore.nodes.server_access import node_successors
 from drkit.restore.objects import owners, readiness
 from drkit.restore.objects.apply import ObjectsRefused, apply
 from drkit.restore.objects.isolation import (
@@ -291,12 +292,14 @@ class ObjectSteps:
 
     def _admission_filter(self, call: StepCall) -> Transform:
         """Return the rehearsal filter, or for a real restore the filter that leaves out replaced volumes."""
+        move = partial(stale_objects.move_static_volume, successors=node_successors(self._machines, call))
         if expires := self._context.plan.request.expires:
-            return self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
+            isolate = self._backup.rehearsal_filter(naming.mark_created(call.restore, expires=expires))
+            return lambda obj: isolate(move(obj))
         applied = self._context.plan.details_of(cluster_plan.APPLY, PendingDataDetails)
         cleaned = self._context.plan.details_of(cluster_plan.REMOVE_STALE_OBJECTS, PendingDataDetails)
         replaced = {name for details in (*applied, *cleaned) for name in details.replaced_volumes}
-        return lambda obj: stale_objects.without_volumes(obj, replaced)
+        return lambda obj: stale_objects.without_volumes(move(obj), replaced)
 
     def _create_postgres(self, call: StepCall) -> dict[str, Any]:
         api, postgres = self._admin_api.api(call), parse_cluster_name(call.step.details_as(PostgresDetails).cluster)

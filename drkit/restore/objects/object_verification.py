@@ -385,6 +385,12 @@ FIELD_RULES: Final = (
     DifferenceRule(
         "new-volume", "PersistentVolumeClaim", r"spec\.(volumeName|dataSource|dataSourceRef)", _needs_new_volume
     ),
+    DifferenceRule(
+        "node-addresses",
+        "ConfigMap",
+        r"data\.NodeHosts",
+        lambda pair: fields.qualified_name(pair.old) == "kube-system/coredns",
+    ),
     DifferenceRule("aggregated-role", "ClusterRole", "rules", lambda pair: pair.old.get("aggregationRule")),
 )
 

@@ -42,6 +42,8 @@ spec:
   accessModes: [ReadWriteOnce]
   capacity: {storage: 10Gi}
   hostPath: {path: /var/lib/static, type: DirectoryOrCreate}
+  nodeAffinity:
+    required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [agent-1]}]}]}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

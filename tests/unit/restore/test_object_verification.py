@@ -121,6 +121,8 @@ DIFFERENCES: list[tuple[str, str, Object, str]] = [
     ("PersistentVolumeClaim", "spec.volumeName", {"spec": {"volumeName": "retained"}}, ""),
     ("ClusterRole", "rules[0].verbs[0]", {"aggregationRule": {"clusterRoleSelectors": []}}, "aggregated-role"),
     ("ClusterRole", "rules[0].verbs[0]", {}, ""),
+    ("ConfigMap", "data.NodeHosts", {"metadata": {"namespace": "kube-system", "name": "coredns"}}, "node-addresses"),
+    ("ConfigMap", "data.NodeHosts", {"metadata": {"namespace": "shop", "name": "coredns"}}, ""),
 ]
 
 

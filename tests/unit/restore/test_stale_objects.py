@@ -361,3 +361,8 @@ def test_static_volume_stays_bound_if_a_new_node_can_hold_it() -> None:
     renamed = plan_cleanup(objects, replace(REQUEST, nodes=frozenset({"new1"})))
     assert renamed.lost
     assert renamed.warnings == ("PersistentVolume pv was on the missing node w1: create it again for a new node",)
+    request = replace(REQUEST, nodes=frozenset({"new1"}), successors={"w1": "new1"})
+    record, *_, moved, claim = plan_cleanup(objects, request).operations
+    assert '"values": ["new1"]' in json.dumps(moved.content)
+    assert record.content is not None
+    assert plan_cleanup(by_kind(record.content), request).operations == (moved, claim)  # after a crash
