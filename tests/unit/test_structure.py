@@ -36,5 +36,5 @@ def test_every_module_can_be_imported() -> None:
     """Commands import lazily, and mypy accepts the import of a name that exists only for type checking."""
     modules = grimp.build_graph("drkit", cache_dir=None).modules
     for module in sorted(modules):
-        if not module.endswith(("__main__", "docfast.main")):  # programs that run when imported
+        if not module.endswith(("__main__", "docfast_app")):  # programs that run when imported
             import_module(module)
