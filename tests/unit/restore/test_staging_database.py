@@ -9,6 +9,7 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
+from drkit.postgres import fingerprints
 from drkit.postgres.connection import APPLICATION_NAME
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.staging_database import rename_staging, staging_name
@@ -107,7 +108,7 @@ def test_verification_marker_is_replicated(monkeypatch: pytest.MonkeyPatch) -> N
     server = _FakeServer(others=False)
     server.comments = {STAGING: None}
     replicated_comments: list[dict[str, str | None]] = []
-    monkeypatch.setattr(load_and_verify, "_differences", lambda *_: [])
+    monkeypatch.setattr(fingerprints, "compare_restored", lambda *_: [])
     monkeypatch.setattr(
         load_and_verify, "wait_for_replicas", lambda _: replicated_comments.append(dict(server.comments))
     )

@@ -39,11 +39,12 @@ class ProbeRun:
         return sorted(matching, key=lambda result: result.due)
 
     async def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + WAIT_SECONDS
+        started = time.monotonic()
         while not condition():
             assert not self.errors, self.errors
-            assert time.monotonic() < deadline, self.results()[-10:]
-            await asyncio.sleep(0.03)
+            assert time.monotonic() < started + WAIT_SECONDS, self.results()[-10:]
+            # Each check parses the growing record in the probes' event loop. Back off, or it starves them.
+            await asyncio.sleep(max(0.03, (time.monotonic() - started) / 4))
 
     async def wait_for_outcome(self, outcome: str, count: int = 3) -> list[ProbeResult]:
         """Wait until every series has ``count`` new consecutive results with ``outcome``, and return them."""
