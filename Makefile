@@ -11,11 +11,11 @@ help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
-	@tools/setup --demo
+	@tools/setup
 	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit .venv/lib || true # some packages ship files that are not valid Python
 
 demo: ## back up a cluster in containers, destroy it and restore it
-	@tools/setup
+	@tools/setup --demo
 	@if tools/engine; then \
 		$(PYTHON_ENV)/python -m demo cluster; \
 	else \
