@@ -246,6 +246,8 @@ def _summarize_verify(document: Mapping[str, Any]) -> str:
     failures = [f"{item['subject']}: {item['problems'][0]}" for item in items if item["problems"]]
     if failures:
         return f"{len(failures)} of {len(items)} failed; {'; '.join(failures)}"
+    if refused := document.get("refused"):
+        return "; ".join(f"{subject}: a restore will leave out {objects[0]}" for subject, objects in refused.items())
     return f"{len(items)} checked, all passed"
 
 
@@ -291,7 +293,10 @@ def _summarize_drills(document: Mapping[str, Any]) -> str:
 
 
 def _summarize_rehearsal(document: Mapping[str, Any]) -> str:
-    return f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}"
+    text = f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}"
+    if unverified := document.get("unverified"):
+        return f"{text}; not verified: {', '.join(unverified)}"
+    return text
 
 
 _SUMMARIZERS: dict[str, Callable[[Mapping[str, Any]], str]] = {

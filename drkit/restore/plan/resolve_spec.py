@@ -82,6 +82,7 @@ class _Resolver:
         self._mode = choose_mode({backup.sources[source].kind for source in self._selected}, request)
         self._warnings: list[str] = []
         self._used_sources: list[str] = []
+        self._skipped: list[str] = []
 
     def resolve(self) -> ResolvedRebuild:
         request, target, is_full = self._request, self._target, self._mode != PARTIAL
@@ -128,7 +129,10 @@ class _Resolver:
             patches=is_full and bool(self._config.patches),
         )
         return ResolvedRebuild(
-            spec, tuple(dict.fromkeys(self._used_sources)), tuple(self._warnings), tuple(volume_plan.skipped)
+            spec,
+            tuple(dict.fromkeys(self._used_sources)),
+            tuple(self._warnings),
+            (*self._skipped, *volume_plan.skipped),
         )
 
     def _check_rehearsal(self) -> None:
@@ -297,6 +301,7 @@ class _Resolver:
                     f"add it to clusters.{self._name}.databases, or choose what to restore with --only",
                 )
             else:
+                self._skipped.append(source.name)
                 self._warnings.append(f"{source.name} is skipped: target {self._name} has no database for it")
         points = {self._backup.points[database.archive.source] for database in matched.values()}
         cnpg_roles = {f"globals/{cnpg_cluster_name(entry)}" for entry in self._backup.of_kind("database")}

@@ -123,6 +123,7 @@ def test_load_balancers_and_floating_ips_are_taken_over_by_default(collection: s
 def test_omitted_databases_and_volumes_cause_warnings() -> None:
     resolved = resolve_restore(make_backup(reference_sources()))
     assert "database/billing is skipped: target new-cluster has no database for it" in resolved.warnings
+    assert resolved.skipped == ("database/billing",)
     assert resolved.spec.empty_volumes == ("docfast/uploads",)
     assert any("docfast/uploads" in warning and "Deployment docfast/web" in warning for warning in resolved.warnings)
 

@@ -133,7 +133,7 @@ def test_shared_storage_and_applications_wait_for_the_fence() -> None:
 
 
 def test_rehearsal_cannot_write_to_live_data() -> None:
-    assert plan(preset=None, expires=TOMORROW).skipped == ("command/shop/db",)
+    assert plan(preset=None, expires=TOMORROW).skipped == ("database/billing", "command/shop/db")
     assert not before(plan(NFS, preset=None, expires=TOMORROW)) & {LOAD, DUMP}
     for name in ("volumes/shop/data", "command/shop/db"):
         with pytest.raises(UsageError, match="needs a copy of its workload"):

@@ -181,6 +181,18 @@ def _verified(wrong: list[str]) -> bytes:
     [
         ("verify", 0, _verified([]), "2 checked, all passed"),
         ("verify", 13, _verified(["changed"]), "verification failed: 1 of 2 failed; p1: changed"),
+        (
+            "verify-deep",
+            3,
+            b'{"checked": [{"subject": "p1", "problems": []}], "refused": {"p1": ["index i"]}}',
+            "partial failure: p1: a restore will leave out index i",
+        ),
+        (
+            "rehearsal",
+            0,
+            b'{"point": "p1", "rto_seconds": 9, "mode": "manifests", "unverified": ["database/billing"]}',
+            "restored p1 in 9 s, mode manifests; not verified: database/billing",
+        ),
         ("prune", 0, b'{"vaults": {"a": {"kept": {"x": ""}, "removed": []}}}', "a: 0 points removed, 1 kept"),
         (
             "harden",
