@@ -320,7 +320,7 @@ class BackupRun:
         )
 
     def _roll_back(self) -> None:
-        """Remove this run's archives. If that fails, the run marker makes the next run remove them."""
+        """Remove this run's archives. If that fails, the next run finds the marker file and removes them."""
         process.allow_spawning()
         for writer in self._writers.values():
             if writer.archives:

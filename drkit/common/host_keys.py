@@ -1,4 +1,4 @@
-"""SSH host keys: scanning, pinning in known_hosts, and the OpenSSH options that enforce them."""
+"""SSH host keys: scanning, recording in known_hosts, OpenSSH options, and the error for a vault's unknown key."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ class RestoreRequest:
             created, and give their names to the new servers. The old servers are renamed, never deleted. The user must
             type the cluster's name, and add ``switch_off`` or ``old_is_dead`` if a health URL still answers.
         switch_off: power off the old servers *last*: after the data is restored and verified, before workloads resume.
-        old_is_dead: skip every check of the old cluster, and the ``fence`` step. With ``replace``, an old server is
+        old_is_dead: skip the preflight check of the old cluster, and the ``fence`` step. If a health URL still
+            answers, the user must type the cluster's name. With ``replace``, an old server is
             still powered off when its name is taken.
         point: a recovery point id, or ``latest``.
         at: use the newest backup of each source at or before this time.

@@ -8,6 +8,7 @@ trap 'trap "" TERM; exit 143' TERM PIPE
 
 fail() { printf '%s\n' "$1" >&2; exit 1; }
 
+# Create the temporary directory $work.
 # /dev/shm is small, but writable even if the root file system is read-only.
 scratch() {
     for parent in "${TMPDIR:-/tmp}" /var/tmp /dev/shm; do
@@ -15,8 +16,11 @@ scratch() {
     done
     [ "$work" ] || fail "cannot create a temporary directory: mount an emptyDir at /tmp"
 }
+
+# Print the free space for a dump.
 room() { scratch; df -Pk "$work"; }
 
+# Print the path of the first program that is installed.
 program() {
     for name; do command -v "$name" && return; done
     fail "the container has none of these programs: $*"

@@ -127,7 +127,7 @@ class WorkloadPod:
             return _drain_and_finish(running)
 
     def free_bytes(self) -> int | None:
-        """Return the room that the container has to receive a dump, or None if it does not report it."""
+        """Return the free space for a dump, or None if the container does not report it."""
         with suppress(SourceFailed), self._execute(self.preset.command("room")) as running:
             if available := re.search(rb" (\d{1,18}) +\d{1,3}% /", _drain_and_finish(running)):
                 return int(available[1]) * 1024

@@ -1,7 +1,7 @@
 """One SSH connection with paramiko: jump hosts, host key check, login and dead-peer detection.
 
-This uses ``Transport``, because ``SSHClient`` accepts only one host key per type. A new server has two while its
-bootstrap key is being replaced.
+This uses ``Transport``, because ``SSHClient`` accepts only one host key per type. A new server has two while the
+host key of its first boot is being replaced.
 """
 
 from __future__ import annotations
