@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from drkit.drill.verdict import INVALID, PASSED
+from drkit.drill.verdict import INVALID, PASSED, outcome_label
 from drkit.restore.nodes.stale_objects import NODES, PODS
 from tests.contract.api_server import NAMESPACES, memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig
@@ -73,7 +73,7 @@ def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site
     verdict = json.loads(file.read_text())
     assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
     assert drill["exit_code"] == verdict["exit_code"]
-    assert f"suite own: {verdict['outcome']}, 1 drills" in drill["summary"]
+    assert f"suite own: {outcome_label(verdict['outcome'])}, 1 drills" in drill["summary"]
     assert verdict["series"][0]["failed"] >= 3
     assert rehearsal["exit_code"] == 16
     assert "Docker" in rehearsal["summary"]
