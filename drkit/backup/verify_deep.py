@@ -228,11 +228,21 @@ def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedOb
     untested: list[RefusedObject] = []
     extensions = loaded.refused_extensions
     for item in loaded.refused:
-        is_dependent = untested and item.reason.endswith(("does not exist", "has not been populated"))
+        is_dependent = any(_may_depend_on(item, earlier) for earlier in untested)
         needs_locale = locale_error and not item.what.startswith("foreign key")
         if item in extensions or is_dependent or needs_locale or _NEEDS_ENVIRONMENT.match(item.reason):
             untested.append(item)
     return untested
+
+
+def _may_depend_on(item: RefusedObject, earlier: RefusedObject) -> bool:
+    """Return whether the absence of ``earlier`` explains why ``item`` was refused."""
+    if not item.reason.endswith(("does not exist", "has not been populated")):
+        return False
+    if earlier.what.startswith("extension "):  # a dump does not list an extension's members
+        return True
+    name = re.split(r"[ .]", earlier.what.partition("(")[0])[-1]
+    return re.search(rf"(?<!\w){re.escape(name)}(?!\w)", item.reason) is not None
 
 
 def _drop_generated_columns(session: PsycopgSession, source: SourceEntry) -> None:

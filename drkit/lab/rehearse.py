@@ -78,6 +78,7 @@ def rehearse(
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
     archive = artifacts.save_archive(sorted(prepare_images(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
+    _declare_coredns_patch(files.config)
     if under_load:
         enable_archiving(files.config)
     with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
@@ -108,6 +109,18 @@ def rehearse(
     if not keep:
         lifecycle.down(engine, spec.name, reporter)
     return document
+
+
+def _declare_coredns_patch(config: Path) -> None:
+    """Declare the workload's CoreDNS patch in ``drkit.yaml``, because k3s reverts it when the new cluster starts."""
+    patch = {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"namespace": "kube-system", "name": "coredns"},
+        "take_over": True,
+        **json.loads(artifacts.coredns_patch()),
+    }
+    state.write_durably(config, edit_config(config.read_text("utf-8"), {("patches",): [patch]}))
 
 
 def _site_clients(lab: LabTopology) -> list[_SiteClient]:

@@ -34,7 +34,7 @@ _CONNECT_SECONDS = 5.0
 
 
 OLD_IS_DEAD_HINT = (
-    "if the servers are lost for good, add --old-is-dead (this skips all checks, so two clusters could write)"
+    "if the servers are lost for good, add --old-is-dead (they are not checked, so two clusters could write)"
 )
 POWER_OFF_HINT = f"power off the old servers; {OLD_IS_DEAD_HINT}"
 SWITCH_OFF_HINT = (

@@ -32,6 +32,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     finally:
         lab_user.run("down", name=name)
     assert report["verified"] is True
+    assert not report["differing_objects"], report["warnings"]
     assert report["mode"] == mode
     assert report["point"]
     assert {site["health"] for site in report["sites"].values()} == {200}

@@ -50,6 +50,13 @@ def is_maintenance(source: str) -> bool:
     return kind == "database" and name == "postgres" and source.count("/") > 1
 
 
+def is_empty_maintenance(source: SourceEntry) -> bool:
+    """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
+    fingerprint = source.details["fingerprint"]
+    used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
+    return is_maintenance(source.name) and not used
+
+
 def build_database_plan(
     target: str, databases: Sequence[str], selection: RecoverySet, roles_from: Sequence[SelectedSource], now: datetime
 ) -> RestorePlan:
@@ -81,7 +88,11 @@ def build_database_plan(
         steps += build_database_steps(name, str(database), sizes[name], needs)
     warnings = [f"{name} is skipped: target {target} has no database for it" for name in sorted(skipped)]
     return RestorePlan(
-        target, tuple(steps), planned_sources((*roles_from, *included), now), (*selection.warnings, *warnings)
+        target,
+        tuple(steps),
+        planned_sources((*roles_from, *included), now),
+        (*selection.warnings, *warnings),
+        skipped=tuple(sorted(skipped)),
     )
 
 

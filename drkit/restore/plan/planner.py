@@ -205,7 +205,9 @@ class RestorePlanner:
         )
         database_names = [database.name for database in self.config.clusters[target].databases]
         plan = database_plan.build_database_plan(target, database_names, selection, roles, self.now)
-        return replace(plan, request=request), needed
+        skipped = self.load_details(item for item in selection.chosen if item.source.name in plan.skipped)
+        with_data = tuple(name for name, source in skipped.items() if not database_plan.is_empty_maintenance(source))
+        return replace(plan, request=request, skipped=with_data), needed
 
     def plan_cluster(self, request: RestoreRequest, target: str) -> tuple[RestorePlan, list[SelectedSource]]:
         """Return the plan for a cluster restore and the sources that it reads.

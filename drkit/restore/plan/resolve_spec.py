@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
-    from drkit.points.descriptor import SourceEntry
     from drkit.restore.plan.rebuild_spec import BackupContents
     from drkit.restore.request import RestoreRequest
 
@@ -264,7 +263,7 @@ class _Resolver:
                     self._warnings.append(f"{source.name} is skipped, and its cluster is not recreated for it")
                 continue
             members = by_cluster.setdefault(cluster, [])
-            if self._request.only or not _is_empty_maintenance(source):
+            if self._request.only or not database_plan.is_empty_maintenance(source):
                 members.append(DatabaseSpec(source.name.split("/", 3)[3], self._use_archive(source.name)))
         specs = []
         for cluster, members in by_cluster.items():
@@ -345,13 +344,6 @@ def _resolve_provider(name: str, target: Target) -> str:
         f"clusters.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
         f"add it: clusters: {{{name}: {{provider: hetzner}}}}",
     )
-
-
-def _is_empty_maintenance(source: SourceEntry) -> bool:
-    """Return whether the source is an unused ``postgres`` database, which every new cluster already has."""
-    fingerprint = source.details["fingerprint"]
-    used = fingerprint.get("tables") or fingerprint.get("sequences") or fingerprint.get("large_objects")
-    return database_plan.is_maintenance(source.name) and not used
 
 
 def _machine_names(machines: Iterable[str | Server]) -> list[str]:

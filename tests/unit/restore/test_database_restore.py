@@ -75,6 +75,7 @@ def test_postgres_database_is_skipped_if_target_has_none() -> None:
     restore_plan = _plan(["shop"], default, shop)
     assert _load_details(restore_plan, "source") == {shop}
     assert restore_plan.warnings == (f"{default} is skipped: target spare has no database for it",)
+    assert restore_plan.skipped == (default,)
     assert _load_details(_plan(["shop", "postgres"], default, shop), "database") == {"shop", "postgres"}
     with pytest.raises(PreflightFailed, match="no database for"):
         _plan(["shop"], default)
