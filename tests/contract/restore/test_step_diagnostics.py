@@ -106,7 +106,9 @@ def test_workload_pinned_to_a_node_that_was_renamed_is_reported(api: MemoryApi) 
             {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec},
         )
     context: Any = SimpleNamespace(sources={"datastore": replace(source(), ended="2026-03-01T00:00:00Z")}, dsns={})
-    target: Any = SimpleNamespace(planned=["s1"], machine=lambda *_: NEW_NODE, api=lambda _: connect(api.access))
+    target: Any = SimpleNamespace(
+        planned={"s1": SimpleNamespace(node="s1")}, machine=lambda *_: NEW_NODE, api=lambda _: connect(api.access)
+    )
     step = Step("clean", "remove-stale-objects", "", (), PendingDataDetails())
     assert run_step(NodeSteps(context, target, target, target).actions(), step) == [
         "Deployment shop/on-s1 is pinned to the missing node s1: change its nodeSelector"
