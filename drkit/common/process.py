@@ -90,6 +90,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     user: str | None = None,
     cwd: str | None = None,
     log_arguments: bool = True,
+    large_buffers: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start ``argv`` as a child that the kernel kills if drkit dies.
 
@@ -101,6 +102,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
         env: the complete environment. Default: ``clean_environment()``.
         user: an unprivileged user to run as; requires root.
         log_arguments: false for a command that the user wrote, which may contain a secret.
+        large_buffers: enlarge a C program's stdin and stdout buffers. It would otherwise use a pipe 4 kB at a time.
 
     Raises:
         FileNotFoundError: the program does not exist.
@@ -110,6 +112,8 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     if shutil.which(argv[0], path=environment.get("PATH")) is None:
         raise FileNotFoundError(f"program not found: {argv[0]}")
     prefix = setpriv_prefix(user)
+    if large_buffers and (stdbuf := shutil.which("stdbuf")):
+        prefix += [stdbuf, "-i256K", "-o256K"]
 
     def start() -> subprocess.Popen[bytes]:
         with _children_lock:

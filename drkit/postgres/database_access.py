@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import select
-import shutil
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -187,7 +186,7 @@ class NetworkDatabase:
         with ExitStack() as stack:
             dump = None
             if self.staging is None:
-                running = self._spawn([*_buffer_output(), program, "--format=custom", "--compress=0", *arguments])
+                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
             else:
                 dump = stack.enter_context(workspace(self.staging)) / "dump"
                 running = self._stage(program, dump, arguments)
@@ -224,7 +223,7 @@ class NetworkDatabase:
 
     def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
         with libpq_environment(self.dsn) as (env, descriptors):
-            return process.spawn(argv, env=env, pass_fds=descriptors)
+            return process.spawn(argv, env=env, pass_fds=descriptors, large_buffers=True)
 
     def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
         """Write a parallel directory dump to disk, then stream it as a tar."""
@@ -237,12 +236,6 @@ class NetworkDatabase:
         # A reproducible archive lets the vault deduplicate an unchanged database.
         tar = ["tar", "--create", "--file=-", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]
         return process.spawn([*tar, f"--directory={dump}", "."], env=process.clean_environment())
-
-
-def _buffer_output() -> list[str]:
-    """Return a command prefix that makes pg_dump write large blocks. It would wake its reader every 4 kB."""
-    stdbuf = shutil.which("stdbuf")
-    return [] if stdbuf is None else [stdbuf, "-o256K"]
 
 
 class LocalDumpProcess:
