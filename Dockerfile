@@ -1,6 +1,6 @@
 # syntax=docker/dockerfile:1
 # drkit for CronJobs: docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/drkit:VERSION .
-# Everything from PyPI is pinned with its hash, what builds it included; Borg is compiled, as PyPI has its source alone.
+# All Python packages, including build tools, are pinned by hash. Borg is compiled, because PyPI has no wheels for it.
 ARG PYTHON_IMAGE=python:3.13-slim-trixie
 
 FROM ${PYTHON_IMAGE} AS build
@@ -25,9 +25,9 @@ FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="drkit" \
       org.opencontainers.image.description="Backup, disaster recovery and high-availability drills for small k3s clusters" \
       org.opencontainers.image.licenses="Apache-2.0"
-# PostgreSQL's server is what a deep verification restores into, one of the database's own major version. Debian has 17;
-# "17 18 18-pgvector", with other versions and extensions, comes from apt.postgresql.org, whose key Debian's package has.
-# Its sandbox is Landlock with libseccomp: bubblewrap needs user namespaces, which restricted pods do not have.
+# `verify --deep` needs a PostgreSQL server of the database's major version. Debian has 17. Other versions and
+# extensions, such as "17 18 18-pgvector", come from apt.postgresql.org.
+# The server's sandbox is Landlock with libseccomp: bubblewrap needs user namespaces, which restricted pods do not have.
 ARG POSTGRESQL=17
 RUN mkdir -p /etc/postgresql-common && echo create_main_cluster = false > /etc/postgresql-common/createcluster.conf \
     && apt-get update \
@@ -41,8 +41,8 @@ COPY --from=build /opt/drkit /opt/drkit
 ENV PATH=/opt/drkit/bin:$PATH PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 WORKDIR /var/lib/drkit
-# A pod that ends is asked how it went by its exit code; there is nothing to ask while it works.
+# Jobs report their result through the exit code, and have no health endpoint.
 HEALTHCHECK NONE
-# Orphans of ssh and Borg are taken in: drkit would be process 1 otherwise.
+# tini runs as PID 1, and reaps orphaned ssh and Borg processes.
 ENTRYPOINT ["tini", "--", "drkit"]
 CMD ["--help"]

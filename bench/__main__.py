@@ -65,7 +65,7 @@ class Scale:
 
 
 def _choose_scale(arguments: argparse.Namespace) -> Scale:
-    idle_timeout = arguments.patience
+    idle_timeout = arguments.idle_timeout
     if arguments.quick:
         return Scale(
             rounds=arguments.rounds or 1,
@@ -94,7 +94,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--rounds", type=int, help="repetitions of each benchmark (default: 3; 1 with --quick)")
     parser.add_argument(
-        "--patience", type=float, help="seconds to wait for an idle machine before each run (default: 20)"
+        "--idle-timeout", type=float, help="seconds to wait for an idle machine before each run (default: 20)"
     )
     parser.add_argument("--quick", action="store_true", help="check that the benchmark works: little data, no lab")
     parser.add_argument("--only", action="append", choices=PARTS, help="run only this benchmark; may be repeated")

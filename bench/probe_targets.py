@@ -1,6 +1,6 @@
 """``python -m bench.probe_targets DIRECTORY``: serve probe targets until stdin is closed.
 
-Prints the ports as JSON: HTTP, HTTPS, TCP echo, and DNS over TCP and UDP. The certificate for ``NAME`` is written to
+Prints the ports as JSON: HTTP, HTTPS, TCP echo, and DNS over TCP. The certificate for ``NAME`` is written to
 ``DIRECTORY/certificate.pem``.
 """
 
@@ -55,14 +55,6 @@ class _DnsOverTcp(_Http):
         self._transport.write(len(wire).to_bytes(2, "big") + wire)
 
 
-class _DnsOverUdp(asyncio.DatagramProtocol):
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.DatagramTransport", transport)
-
-    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._transport.sendto(_dns_response(data), addr)
-
-
 async def _serve(directory: Path) -> None:
     loop = asyncio.get_running_loop()
     certificate, key = generate_certificate([NAME])
@@ -81,8 +73,6 @@ async def _serve(directory: Path) -> None:
     for name, protocol, tls in kinds:
         server = await loop.create_server(protocol, "127.0.0.1", 0, ssl=tls, backlog=1024)
         ports[name] = server.sockets[0].getsockname()[1]
-    transport, _ = await loop.create_datagram_endpoint(_DnsOverUdp, local_addr=("127.0.0.1", 0))
-    ports["dns-udp"] = transport.get_extra_info("sockname")[1]
     print(json.dumps(ports), flush=True)
     await loop.run_in_executor(None, sys.stdin.read)
 

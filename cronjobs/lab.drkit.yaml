@@ -1,5 +1,5 @@
-# The lab: what `drkit cronjobs render --overlay lab` makes cronjobs/overlays/lab from. Addresses are those of one lab:
-# a test renders the tree for its own. Four small databases are shared out to two pods, and drills are run from inside.
+# The input of `drkit cronjobs render --overlay lab`. The addresses are examples: tests render the tree for their own lab.
+# Four small databases are distributed across two pods, and drills run inside the cluster.
 cluster:
   name: lab
   ssh: {user: root, key: node-key, known_hosts: known_hosts}

@@ -1,5 +1,5 @@
-# The reference cluster: what `drkit cronjobs render --overlay reference` makes cronjobs/overlays/reference from.
-# Files are those of the machine that renders; in the pods they are keys of Secrets, and nothing of them is rendered.
+# The input of `drkit cronjobs render --overlay reference`.
+# Each file that is named here becomes a key of a Secret in the pods. The files' contents are never rendered.
 cluster:
   name: docfast
   ssh: {user: root, key: ~/.ssh/id_ed25519, known_hosts: ~/.ssh/known_hosts}
@@ -26,4 +26,4 @@ cronjobs:
   image: registry.example.invalid/drkit:0.1.0
   namespace: drkit
   api: [10.0.0.0/16, 10.43.0.1/32]
-  roam: true # its volumes are local-path's, which die with their node
+  roam: true # local-path volumes are lost with their node

@@ -9,7 +9,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from drkit.backup.sources.source import Source, SourceStream
     from drkit.common.clock import Clock
     from drkit.common.progress import Reporter
+    from drkit.common.source_details import SourceDetails
     from drkit.vault.vault import Vault
 
 
@@ -231,7 +232,7 @@ class VaultWriter:
         with opened as stream, self._reporter.task(self._label(source)) as task:
             stored = self.vault.store(name, stream, file_name=source.file_name, progress=progress)
             self.archives.append(name)
-            details = stream.details()
+            details = cast("SourceDetails", stream.details())
         self._report_warnings(source, details)
         error = _describe_unreadable(details)
         if error:
@@ -253,7 +254,7 @@ class VaultWriter:
             details=details,
         )
 
-    def _report_warnings(self, source: Source, details: Mapping[str, Any]) -> None:
+    def _report_warnings(self, source: Source, details: SourceDetails) -> None:
         warnings = list(details.get("warnings", ()))
         offset = details.get("clock_offset_seconds")
         if isinstance(offset, int) and abs(offset) > CLOCK_TOLERANCE_SECONDS:
@@ -263,7 +264,7 @@ class VaultWriter:
             self._reporter.warn(text)
 
 
-def _describe_unreadable(details: Mapping[str, Any]) -> str:
+def _describe_unreadable(details: SourceDetails) -> str:
     """Return the error message of a partial source, or an empty string for a complete one."""
     unreadable: Mapping[str, str] = details.get("unreadable") or {}
     by_reason: dict[str, list[str]] = {}

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.progress import Task
+    from drkit.common.source_details import SourceDetails
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.connection import Dsn
     from drkit.postgres.load_dump import LoadResult, RefusedObject
@@ -272,7 +273,7 @@ def _require_rows(source: SourceEntry, loaded: LoadResult, locale_error: str) ->
     raise VerificationFailed(f"{source.name} cannot be restored: {reasons}", "fix the source, then: drkit backup")
 
 
-def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: str, details: Mapping[str, Any]) -> str:
+def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: str, details: SourceDetails) -> str:
     """Create the database with its original locale, on which constraints and partitions may depend.
 
     Returns:

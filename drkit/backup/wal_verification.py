@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.wal_recovery import recover
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from drkit.backup.verify_results import VerifyResults
+    from drkit.common.source_details import SourceDetails
     from drkit.points.catalog import Catalog
     from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalRecord
     from drkit.postgres.sql_session import ManagedSession, SqlSession
@@ -51,7 +52,7 @@ class _KnownState:
     """A time, and the details of the dumps from that time by database."""
 
     time: datetime
-    dumps: Mapping[str, Mapping[str, Any]]
+    dumps: Mapping[str, SourceDetails]
 
 
 def verify_archive(
@@ -123,7 +124,7 @@ def _recover_and_compare(archive: WalArchive, windows: Sequence[RecoveryWindow],
     return problems
 
 
-def compare_with_dump(session: ManagedSession, details: Mapping[str, Any]) -> tuple[int, list[str]]:
+def compare_with_dump(session: ManagedSession, details: SourceDetails) -> tuple[int, list[str]]:
     """Return the number of compared tables and their differences, in a database recovered to the time of a dump."""
     # This comes first, because reading a table prunes the headers of its deleted rows.
     skipped = _changed_since(session, int(details["snapshot"]["xmin"]))

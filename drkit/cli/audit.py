@@ -19,6 +19,7 @@ from drkit.cli.common import (
     reporter,
     set_up,
     show_json,
+    write_report,
 )
 from drkit.cli.completion import complete_points
 
@@ -137,17 +138,11 @@ def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path
 
     from drkit.audit.audit_report import render_html, render_sarif
     from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
-    from drkit.common.errors import UsageError
-    from drkit.common.redaction import mask
 
-    try:
-        if sarif_file is not None:
-            text = json.dumps(render_sarif(result), indent=2, ensure_ascii=False)
-            sarif_file.write_text(f"{mask(text)}\n", encoding="utf-8")
-        if html_file is not None:
-            html_file.write_text(mask(render_html(result, load_pages_by_path(runbook_directory()))), encoding="utf-8")
-    except OSError as error:
-        raise UsageError(f"cannot write {error.filename}: {error.strerror}", "choose another path") from error
+    if sarif_file is not None:
+        write_report(sarif_file, json.dumps(render_sarif(result), indent=2, ensure_ascii=False) + "\n")
+    if html_file is not None:
+        write_report(html_file, render_html(result, load_pages_by_path(runbook_directory())))
 
 
 @handle_errors

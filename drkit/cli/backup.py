@@ -71,7 +71,7 @@ def backup(
         return
     if final:
         consequence = "--final disconnects all clients of the databases and leaves the databases read-only"
-        require_cluster_name(config.cluster.name, given=confirm, consequence=consequence)
+        require_cluster_name(config.cluster.name, confirmation=confirm, consequence=consequence)
     _back_up(what, config, as_json=as_json, final=final)
 
 

@@ -281,6 +281,18 @@ def show_json(document: dict[str, Any]) -> None:
     print(json.dumps(mask_document(document), indent=2, ensure_ascii=False))
 
 
+def write_report(path: Path, text: str) -> None:
+    """Write a report that the user asked for, with secrets masked. ``path`` may be a pipe or ``/dev/stdout``.
+
+    Raises:
+        UsageError: the file cannot be written.
+    """
+    try:
+        path.write_text(mask(text), encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}", "choose another path") from error
+
+
 def print_table(headings: list[str], rows: list[list[str]]) -> None:
     """Print a plain table to stdout, with secrets masked."""
     masked = [[mask(cell) for cell in row] for row in rows]
@@ -306,18 +318,18 @@ def indent_lines(text: str, indent: int) -> str:
     return "\n".join(" " * indent + printable(line.expandtabs(4)) for line in text.splitlines())
 
 
-def require_cluster_name(cluster: str, *, given: str, consequence: str) -> None:
+def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -> None:
     """Return only if the user confirms with the cluster's name. Call this before changing anything.
 
     Args:
         cluster: ``cluster.name`` from the configuration.
-        given: the value of ``--confirm``. If it is empty and drkit runs on a terminal, the user is prompted.
+        confirmation: the value of ``--confirm``. If it is empty and drkit runs on a terminal, the user is prompted.
         consequence: what is about to happen, such as "this deletes recovery point X for good".
 
     Raises:
         UsageError: the name is missing or wrong.
     """
-    answer = given
+    answer = confirmation
     if not answer and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
         # On stderr, because stdout is reserved for the --json document.
         print(printable(consequence), file=sys.stderr)

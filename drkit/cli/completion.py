@@ -68,6 +68,13 @@ def complete_scenarios(ctx: typer.Context) -> list[str]:
     return []
 
 
+def complete_runbooks() -> list[str]:
+    """Return the names of the runbooks."""
+    from drkit.audit.runbook_pages import load_pages, runbook_directory
+
+    return _safe_names(page.situation for page in load_pages(runbook_directory()))
+
+
 def _safe_names(names: Iterable[str]) -> list[str]:
     return sorted(set(filter(_SAFE_NAME.fullmatch, names)))
 
@@ -75,9 +82,9 @@ def _safe_names(names: Iterable[str]) -> list[str]:
 def _config_file(ctx: typer.Context) -> Path | None:
     from drkit.common.config.loader import find_config
 
-    given = ctx.params.get("config_file")
+    option = ctx.params.get("config_file")
     with suppress(DrkitError):
-        return find_config(Path(given).expanduser() if given else None)
+        return find_config(Path(option).expanduser() if option else None)
     return None
 
 

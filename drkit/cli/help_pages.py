@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import textwrap
 from typing import TYPE_CHECKING, Annotated
 
@@ -38,6 +39,8 @@ _OPTION_GROUPS = {
     },
 }
 _COMMON_OPTIONS = {"Common options": "--config --json --verbose --debug --help"}
+_RANGE = re.compile(r"\s*\[[\d.]+<=x<=[\d.]+\]|; x>=[\d.]+")
+"""Typer's notation for the limits of a number. The error for a wrong value still names them."""
 
 
 def style_commands(app: typer.Typer) -> None:
@@ -91,7 +94,7 @@ def _write_parameters(command: Command, ctx: Context, formatter: HelpFormatter) 
             arguments[parameter.name] = (parameter.display_name_raw.upper(), record[1] + choices)
         elif record and isinstance(parameter, TyperOption):
             usage = record[0].replace(parameter.display_type(ctx), _type_name(parameter, ctx))
-            options[max(parameter.opts, key=len)] = (usage, record[1])
+            options[max(parameter.opts, key=len)] = (usage, _RANGE.sub("", record[1]))
     _write_sections(formatter, arguments, {}, rest="Arguments")
     groups = {**_OPTION_GROUPS.get(command.name or "", {}), "Options": "", **_COMMON_OPTIONS}
     _write_sections(formatter, options, groups, rest="Options")

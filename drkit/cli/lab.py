@@ -23,7 +23,7 @@ def add_to(app: typer.Typer) -> None:
     group.command("status", epilog=exit_codes_help(16))(status)
     group.command("down", epilog=exit_codes_help(16))(down)
     group.command("balancer", epilog=exit_codes_help(16))(balancer)
-    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16))(run_rehearsal)
+    group.command("rehearse", epilog=exit_codes_help(3, 13, 14, 16, 21))(run_rehearsal)
     app.add_typer(group, name="lab")
 
 

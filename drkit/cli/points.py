@@ -21,7 +21,7 @@ from drkit.cli.common import (
     set_up,
     show_json,
 )
-from drkit.cli.completion import complete_points
+from drkit.cli.completion import complete_points, complete_sources
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -286,7 +286,7 @@ def accept(
     messages = [notice.message for notice in retention.shrinkage_notices(retention.unaccepted_losses(selected))]
     if messages:
         consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
-        require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
+        require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
         accepted_losses.accept_shrinkage(
             selected, setup.vaults, signing.load_or_create_signer(setup.config, may_create=False), SystemClock().now()
         )
@@ -315,7 +315,7 @@ def drop(
     setup = set_up(config_file, pruning=True)
     point_id = setup.read_catalog().find(point).id
     consequence = f"this deletes recovery point {point_id} for good"
-    require_cluster_name(setup.config.cluster.name, given=confirm, consequence=consequence)
+    require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
     with reporter() as progress:
         PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use).drop(
             point_id
@@ -328,8 +328,15 @@ def drop(
 
 @handle_errors
 def list_files(
-    point: Annotated[str, typer.Argument(help="The point's id, or latest for the volume's newest backup.")],
-    source: Annotated[str, typer.Argument(help="The volume, as volumes/NAMESPACE/CLAIM.")],
+    point: Annotated[
+        str,
+        typer.Argument(
+            autocompletion=complete_points, help="The point's id, or latest for the volume's newest backup."
+        ),
+    ],
+    source: Annotated[
+        str, typer.Argument(autocompletion=complete_sources, help="The volume, as volumes/NAMESPACE/CLAIM.")
+    ],
     path: Annotated[str, typer.Option("--path", help="List only this file or directory.")] = ".",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,

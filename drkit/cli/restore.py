@@ -13,7 +13,7 @@ from drkit.cli.completion import complete_points, complete_sources, complete_tar
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""
-    app.command("restore", epilog=exit_codes_help(10, 11, 12, 13, 14, 15, 16))(restore)
+    app.command("restore", epilog=exit_codes_help(3, 10, 11, 12, 13, 14, 15, 16))(restore)
 
 
 @handle_errors

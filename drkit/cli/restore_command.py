@@ -128,7 +128,7 @@ class RestoreCommand:
                 "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
                 " restore; or continue with --resume",
             )
-        confirm_destroy(self._setup, self._to, run.restore, history, given=self._confirm)
+        confirm_destroy(self._setup, self._to, run.restore, history, confirmation=self._confirm)
         with reporter() as progress:
             resources = teardown.destroy_restore(self._setup.config, run, self._to, progress)
         if self._as_json:
@@ -212,9 +212,9 @@ class RestoreCommand:
             self._require_no_unfinished_restore(plan)
             if not request.accept_data_loss:
                 _require_volume_backups(plan)
-        confirm_overwrite(self._setup.config, plan, given=self._confirm)
+        confirm_overwrite(self._setup.config, plan, confirmation=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
-            confirm_takeover(self._setup.config, request, given=self._confirm)
+            confirm_takeover(self._setup.config, request, confirmation=self._confirm)
             self._confirm = self._setup.config.cluster.name
         return plan, selected
 

@@ -101,7 +101,9 @@ def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     return tuple(pairs)
 
 
-def confirm_destroy(setup: CommandSetup, target: str, restore: str, history: RestoreHistory, *, given: str) -> None:
+def confirm_destroy(
+    setup: CommandSetup, target: str, restore: str, history: RestoreHistory, *, confirmation: str
+) -> None:
     """Refuse to destroy a restore in production, and require the cluster's name unless it is a rehearsal.
 
     Raises:
@@ -115,12 +117,12 @@ def confirm_destroy(setup: CommandSetup, target: str, restore: str, history: Res
 
         provider = factory.create_provider(config, target, progress)
         teardown.require_unused(config, provider, restore, lambda: _read_points(setup, progress))
-    if given or not (history.expires or history.removed):
+    if confirmation or not (history.expires or history.removed):
         consequence = (
             f"--destroy deletes everything that restore {restore} created on {target}, including its servers and their"
             " disks, and reverts its changes to DNS and load balancer"
         )
-        require_cluster_name(config.cluster.name, given=given, consequence=consequence)
+        require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
 def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
@@ -131,7 +133,7 @@ def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
         return ()
 
 
-def confirm_overwrite(config: Config, plan: RestorePlan, *, given: str) -> None:
+def confirm_overwrite(config: Config, plan: RestorePlan, *, confirmation: str) -> None:
     """Require the cluster's name before files or databases that may be newer than the backup are overwritten."""
     from drkit.restore.plan.cluster_plan import LOAD_DUMP, MERGE_FILES
     from drkit.restore.plan.rebuild_spec import PARTIAL
@@ -141,10 +143,10 @@ def confirm_overwrite(config: Config, plan: RestorePlan, *, given: str) -> None:
     sources = [step.details.source for step in plan.steps if overwrites.get(step.action)]
     if sources and not plan.request.expires:
         consequence = f"the backup of {', '.join(sources)} overwrites the current data on {plan.target}"
-        require_cluster_name(config.cluster.name, given=given, consequence=consequence)
+        require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
-def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> None:
+def confirm_takeover(config: Config, request: RestoreRequest, *, confirmation: str) -> None:
     """Require the cluster's name for options that power off the old cluster, or ignore that it answers.
 
     Raises:
@@ -169,7 +171,7 @@ def confirm_takeover(config: Config, request: RestoreRequest, *, given: str) -> 
     else:
         return
     consequence = f"{action}; data written since the backup will be missing from the new cluster"
-    require_cluster_name(config.cluster.name, given=given, consequence=consequence)
+    require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
 def list_backups(setup: CommandSetup, request: RestoreRequest) -> tuple[Catalog, bool]:

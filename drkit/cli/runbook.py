@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, print_table, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_table,
+    show_json,
+    write_report,
+)
+from drkit.cli.completion import complete_runbooks
 
 if TYPE_CHECKING:
     from drkit.audit.runbook_pages import FilledPage
@@ -23,7 +32,12 @@ def add_to(app: typer.Typer) -> None:
 @handle_errors
 def runbook(
     situation: Annotated[
-        str, typer.Argument(metavar="SITUATION", help="The name of a runbook, or the id of an audit rule.")
+        str,
+        typer.Argument(
+            metavar="SITUATION",
+            autocompletion=complete_runbooks,
+            help="The name of a runbook, or the id of an audit rule.",
+        ),
     ] = "",
     html_file: Annotated[
         Path | None, typer.Option("--html", metavar="FILE", help="Also write the runbook as a printable HTML page.")
@@ -91,14 +105,9 @@ def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point,
 def _write_html(page: FilledPage, file: Path) -> None:
     from drkit.audit.runbook_pages import render_printable_page
     from drkit.common.clock import SystemClock
-    from drkit.common.errors import UsageError
-    from drkit.common.redaction import mask
 
     footer = f"drkit runbook {page.situation}, printed on {SystemClock().now():%Y-%m-%d}"
-    try:
-        file.write_text(mask(render_printable_page(page, footer)), encoding="utf-8")
-    except OSError as error:
-        raise UsageError(f"cannot write {file}: {error.strerror}", "choose another path") from error
+    write_report(file, render_printable_page(page, footer))
 
 
 def _print_runbook(page: FilledPage) -> None:

@@ -18,6 +18,7 @@ from drkit.cli.common import (
     reporter,
     set_up,
     show_json,
+    write_report,
 )
 from drkit.common.redaction import mask
 
@@ -49,12 +50,11 @@ def status(
     The answer is safe, at risk or would be lost, followed by what to fix. With --verbose, also shows every source,
     vault, drill, restore and job.
     """
-    from drkit.common import state
     from drkit.monitor import status_report
 
     result, vault_error = read_cluster_status(set_up(config_file))
     if html is not None:
-        state.write_durably(html, mask(status_report.render_status_html(result)))
+        write_report(html, status_report.render_status_html(result))
     if vault_error is not None:
         raise vault_error
     if as_json:

@@ -155,7 +155,7 @@ def _print_results(
         print(f"ok    {len(findings.items) - len(shown)} checks; --verbose lists them")
     for item in shown:
         refused = [f"a restore will leave out {text}" for text in findings.refused.get(item.subject, ())]
-        status = "PART" if refused else "ok"
+        status = "WARN" if refused else "ok"
         print(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
         for text in (*item.problems, *refused):
             print(indent_lines(text, 6))

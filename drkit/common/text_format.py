@@ -81,12 +81,15 @@ def format_duration(seconds: float) -> str:
 
 
 def format_age(seconds: float) -> str:
-    """Format seconds coarsely, as ``3 d 4 h`` or ``2 h 5 min``."""
+    """Format seconds coarsely, as ``3 d 4 h``, ``2 h 5 min``, ``7 h`` or ``5 min``."""
     days, rest = divmod(max(round(seconds), 0), 86400)
     hours, rest = divmod(rest, 3600)
     if days:
         return f"{days} d {hours} h" if hours else f"{days} d"
-    return f"{hours} h {rest // 60} min"
+    minutes = rest // 60
+    if hours:
+        return f"{hours} h {minutes} min" if minutes else f"{hours} h"
+    return f"{minutes} min"
 
 
 def format_size(count: float) -> str:

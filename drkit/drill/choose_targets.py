@@ -134,7 +134,7 @@ def _select_nodes(label: str, fault: FaultSpec, selector: NodeSelector, snapshot
         name_filter = f" called {selector.name}" if selector.name else ""
         details = ", ".join(f"{name} {reason}" for name, reason in reasons.items())
         raise PreflightFailed(
-            f"{label}: no node that is {_SELECTOR_DESCRIPTIONS[selector.node]}{name_filter} can be hit; "
+            f"{label}: no node that is {_SELECTOR_DESCRIPTIONS[selector.node]}{name_filter} can be targeted; "
             f"{details or f'there {_describe_count(matching)}'}",
             "`kubectl get nodes` shows their roles and whether they are ready",
         )
@@ -374,7 +374,7 @@ def _kube_api_probes(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affected
     if not servers:
         raise PreflightFailed(
             f"probe kube-api: there is no server to probe ({spec.at})",
-            "`at: unaffected` needs a server that no fault of the scenario hits" if spec.at == "unaffected" else "",
+            "`at: unaffected` needs a server that no fault of the scenario affects" if spec.at == "unaffected" else "",
         )
     return [
         _build_probe(spec, urlsplit(server).netloc, f"{server}/readyz", {"server": server}, several=len(servers) > 1)
@@ -386,7 +386,7 @@ def _agent_proxy_probe(spec: KubeApiProbeSpec, snapshot: ClusterSnapshot, affect
     """Return a probe through the affected worker's local API proxy. Servers have no such proxy."""
     clients = [node for node in snapshot.nodes if node.name in affected_nodes and not node.is_server]
     if len(clients) != 1 or len(affected_nodes) != 1:
-        raise PreflightFailed("probe kube-api: `at: client` needs a scenario that hits one node, a worker")
+        raise PreflightFailed("probe kube-api: `at: client` needs a scenario that targets one node, a worker")
     if len(snapshot.api) < _MIN_SERVERS_FOR_FAILOVER:
         raise PreflightFailed(
             "probe kube-api (client): a worker's proxy needs several servers to fail over; there is one",

@@ -46,7 +46,7 @@ RETAINED_RUNS = 30
 
 _VERDICT_ADAPTER = TypeAdapter(Verdict)
 
-OVERALL_CASE = "the drill as a whole"
+OVERALL_CASE = "overall verdict"
 _FAILURE, _ERROR, _SKIPPED = "failure", "error", "skipped"
 _COUNT_ATTRIBUTES = {_FAILURE: "failures", _ERROR: "errors", _SKIPPED: "skipped"}
 _INVALID_MESSAGE = "the drill is invalid: its results are inconclusive"

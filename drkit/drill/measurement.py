@@ -159,7 +159,7 @@ def _connection(probe: Probe, context: ProbeContext, tunnels: TunnelPool) -> Any
     if probe.kind == KUBE_API:
         return _api_connection(options, context, tunnels)
     if probe.kind == DNS:
-        return DnsRequest(_tunnel_to(options["address"], context.unaffected_nodes, tunnels), options["host"], tcp=True)
+        return DnsRequest(_tunnel_to(options["address"], context.unaffected_nodes, tunnels), options["host"])
     if probe.kind == CONTROL:
         return ControlRequest()
     raise TypeError(f"no probe of kind {probe.kind}")
@@ -205,7 +205,7 @@ def _tunnel_to(address: str, nodes: Sequence[Node], tunnels: TunnelPool) -> Prob
     target = _parse_address(address)
     if not nodes:
         raise PreflightFailed(
-            f"every node is hit by a fault: none is left for a tunnel to {address}",
+            f"every node is affected by a fault: none is left for a tunnel to {address}",
             "probe a public endpoint, or target fewer nodes",
         )
     name = f"{address} by {nodes[0].name}"

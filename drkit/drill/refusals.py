@@ -163,7 +163,7 @@ def _check_single_node(drill: Drill, facts: Preconditions) -> Iterator[Refusal]:
     for concurrent in _concurrent_faults(drill, facts):
         affected = sorted(_affected_nodes(concurrent, ignored={DELETE_POD}))
         if len(affected) > 1:
-            yield Refusal(SEVERAL_NODES, f"several nodes would be hit at the same time: {', '.join(affected)}")
+            yield Refusal(SEVERAL_NODES, f"several nodes would be affected at the same time: {', '.join(affected)}")
             return
 
 

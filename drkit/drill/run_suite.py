@@ -71,7 +71,7 @@ class DrillPreview:
                 probe.name,
                 probe.where,
                 format_duration(probe.every),
-                "watched" if probe.window is None else format_duration(probe.window),
+                "not judged" if probe.window is None else format_duration(probe.window),
                 _format_prediction(self.plan.predicted.windows.get(probe.name)),
             ]
             for probe in drill.probes

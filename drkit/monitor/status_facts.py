@@ -393,7 +393,7 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
         newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
     except ConfigurationError as error:
         return EscrowFacts(last.created, error=error.message)
-    local_file = last.file if is_beside_keys(config, Path(last.file)) else ""
+    local_file = last.file if is_on_same_disk_as_keys(config, Path(last.file)) else ""
     return EscrowFacts(last.created, tuple(name for name in newer if name != CONFIG), last.missing, local_file)
 
 
@@ -430,7 +430,7 @@ def is_on_network(path: Path, mounts: str) -> bool:
     return next((kinds[parent] for parent in (path, *path.parents) if parent in kinds), "") in _NETWORK_FILE_SYSTEMS
 
 
-def is_beside_keys(config: Config, file: Path) -> bool:
+def is_on_same_disk_as_keys(config: Config, file: Path) -> bool:
     """Return whether ``file`` exists on the file system of the system, of drkit's state or of a passphrase."""
     places = [Path("/"), state.state_dir(), *(vault.passphrase.file for vault in config.vaults.values())]
     return _device(file) in {_device(place) for place in places if place} - {None}

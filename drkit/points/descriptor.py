@@ -18,7 +18,10 @@ from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.points.signing import decode_record, encode_record
 
 if TYPE_CHECKING:
+    from drkit.common.source_details import SourceDetails
     from drkit.points.signing import Signer, Verifier
+else:
+    SourceDetails = dict  # pydantic would drop the keys that this version does not know
 
 
 FORMAT = 1
@@ -54,7 +57,7 @@ class SourceEntry:
     """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
 
     ``size`` is the number of bytes read, and ``added`` the number that were new to the vault. Times are RFC 3339 in
-    UTC. ``details`` depends on the kind of source: fingerprint, versions, dump format.
+    UTC.
     """
 
     name: str
@@ -70,7 +73,7 @@ class SourceEntry:
     started: str = ""
     ended: str = ""
     error: str = ""
-    details: dict[str, Any] = field(default_factory=dict)
+    details: SourceDetails = field(default_factory=SourceDetails)
 
     @property
     def ok(self) -> bool:

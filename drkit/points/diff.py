@@ -91,7 +91,7 @@ def _scalar_values(source: SourceEntry) -> dict[str, Any]:
         "large objects": _fingerprint(source).get("large_objects"),
         "PostgreSQL": versions.get("postgresql"),
         "Kubernetes": versions.get("kubernetes"),
-        "k3s": versions.get("k3s"),
+        "k3s": source.details.get("k3s"),
         "bytes": source.size if source.kind in {"database", "command"} else None,
         "digest" if source.kind == "volumes" else "statements": source.details.get("digest"),
     }

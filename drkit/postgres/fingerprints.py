@@ -29,6 +29,7 @@ from drkit.postgres.system_catalog import HAS_PLANNED_CODE
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.sql_session import ManagedSession, SqlSession
     from drkit.postgres.system_catalog import CatalogTable
 
@@ -88,9 +89,7 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(
-    session: ManagedSession, *, content: bool, original: Mapping[str, Any] | None = None
-) -> Fingerprint:
+def take_fingerprint(session: ManagedSession, *, content: bool, original: SourceDetails | None = None) -> Fingerprint:
     """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
@@ -156,7 +155,7 @@ def count_large_objects(session: SqlSession) -> int:
     return int(count)
 
 
-def compare_restored(session: ManagedSession, details: Mapping[str, Any], missing: Collection[str] = ()) -> list[str]:
+def compare_restored(session: ManagedSession, details: SourceDetails, missing: Collection[str] = ()) -> list[str]:
     """Describe how a restored database differs from the fingerprint in a dump's details.
 
     Args:
@@ -180,7 +179,7 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
     return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
 
 
-def compare_restored_views(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+def compare_restored_views(session: SqlSession, details: SourceDetails) -> list[str]:
     """Return warnings about the materialized views of a restored database. Call ``compare_restored`` first."""
     views = details.get("fingerprint", {}).get("materialized_views")
     if not views:

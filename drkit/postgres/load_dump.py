@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.postgres import pg_restore
 from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA, split_expressions
@@ -20,8 +20,9 @@ from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import quote_identifier, quote_literal, split_identifiers, try_statement
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.dump_format import TocEntry
     from drkit.postgres.pg_restore import PgRestore, RestoreError, StoredDump
     from drkit.postgres.sql_session import SqlSession
@@ -129,7 +130,7 @@ class DumpLoad:
         details: the dump's details from the descriptor.
     """
 
-    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: Mapping[str, Any]) -> None:
+    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: SourceDetails) -> None:
         self._dump, self._program, self._session, self._details = dump, program, session, details
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}

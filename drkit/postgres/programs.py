@@ -8,15 +8,16 @@ import pwd
 import re
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 
 if TYPE_CHECKING:
     import subprocess
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.connection import Dsn
 
 
@@ -36,7 +37,7 @@ def major_version(version: str) -> int:
     return int(re.split(r"\D", version)[0] or 0)
 
 
-def client_major(details: Mapping[str, Any]) -> int:
+def client_major(details: SourceDetails) -> int:
     """Return the oldest version of pg_restore that reads a dump, given the dump's details from the descriptor."""
     versions = details["versions"]
     return major_version(versions.get("pg_dump", versions["postgresql"]))

@@ -6,7 +6,7 @@ settings that its owner had in the source database.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.postgres.sql_session import quote_identifier, quote_literal
 from drkit.postgres.system_catalog import parse_list_setting
@@ -14,6 +14,7 @@ from drkit.postgres.system_catalog import parse_list_setting
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.sql_session import SqlSession
 
 
@@ -62,7 +63,7 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     return settings
 
 
-def owner_settings(details: Mapping[str, Any], *, owner: str, schema: str) -> dict[str, str]:
+def owner_settings(details: SourceDetails, *, owner: str, schema: str) -> dict[str, str]:
     """Return the settings under which the expressions of an object are evaluated, from its dump's details."""
     settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
     merged = {**settings.get("", {}), **settings.get(owner, {})}

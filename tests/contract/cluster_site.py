@@ -34,7 +34,7 @@ class ClusterSite:
 
     def __init__(self, directory: Path, api: MemoryApi) -> None:
         self.api, self.vault = api, MemoryVault("cluster")
-        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="NOT_ASKED_FOR"))
+        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
         self.config = Config(vaults={"cluster": settings}, signing_key=Secret(file=directory / "signing.key"))
 
     def backup(self, *, topology: bool = False, hosts: Sequence[Node] = ()) -> Descriptor:

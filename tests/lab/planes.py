@@ -38,7 +38,7 @@ class Plane:
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    def make(self, objects: Sequence[Object], manager: str = "somebody") -> None:
+    def make(self, objects: Sequence[Object], manager: str = "test-user") -> None:
         """Apply objects as a field manager other than drkit."""
         object_list = {"kind": "List", "apiVersion": "v1", "items": objects}
         self.kubectl("apply", "--server-side", f"--field-manager={manager}", "-f", "-", stdin=json.dumps(object_list))

@@ -38,28 +38,28 @@ stringData: {word: open}
 _LISTENERS = """
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: doors, namespace: shop}
+metadata: {name: listener, namespace: shop}
 data: {Corefile: ".:80 {\\n  errors\\n}\\n.:443 {\\n  errors\\n}\\n"}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: doors, namespace: shop}
+metadata: {name: listener, namespace: shop}
 spec:
-  selector: {matchLabels: {app: doors}}
+  selector: {matchLabels: {app: listener}}
   template:
-    metadata: {labels: {app: doors}}
+    metadata: {labels: {app: listener}}
     spec:
       hostNetwork: true
       dnsPolicy: Default
       terminationGracePeriodSeconds: 1
       containers:
-        - name: doors
+        - name: listener
           image: IMAGE
           imagePullPolicy: IfNotPresent
-          args: [-conf, /etc/doors/Corefile]
+          args: [-conf, /etc/listener/Corefile]
           securityContext: {runAsUser: 0, capabilities: {add: [NET_BIND_SERVICE]}}
-          volumeMounts: [{name: doors, mountPath: /etc/doors}]
-      volumes: [{name: doors, configMap: {name: doors}}]
+          volumeMounts: [{name: listener, mountPath: /etc/listener}]
+      volumes: [{name: listener, configMap: {name: listener}}]
 """
 """A listener on the load balancer's ports. It uses CoreDNS, whose image is already on every node."""
 
@@ -134,7 +134,7 @@ class SmallCluster:
         return report
 
     def _ready_listeners(self) -> int:
-        result = kubectl(self.lab, "get", "daemonset", "doors", "-n", "shop", "-o=jsonpath={.status.numberReady}")
+        result = kubectl(self.lab, "get", "daemonset", "listener", "-n", "shop", "-o=jsonpath={.status.numberReady}")
         return int(result.out or 0)
 
 
@@ -187,7 +187,7 @@ class RestoredCluster:
 @contextmanager
 def small_cluster(user: LabUser, engine: DockerClient, site: Site, *options: str) -> Iterator[SmallCluster]:
     """Start a temporary lab with the given ``drkit lab up`` options."""
-    name = f"{user.prefix}-way"
+    name = f"{user.prefix}-tunnel"
     user.run("down", name=name)
     try:
         lab = user.run("up", *options, "--json", name=name).json()

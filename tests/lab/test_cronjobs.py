@@ -225,7 +225,7 @@ def hundred_databases(workload: Lab) -> Iterator[list[str]]:
     """Create a hundred small databases in the workload's cluster."""
     names = [f"many{number:03}" for number in range(100)]
     try:
-        psql(workload, f"create database {names[0]};\n\\c {names[0]}\ncreate table told as select 1 as number;\n")
+        psql(workload, f"create database {names[0]};\n\\c {names[0]}\ncreate table marker as select 1 as number;\n")
         psql(workload, "".join(f"create database {name} template {names[0]};\n" for name in names[1:]))
         yield names
     finally:

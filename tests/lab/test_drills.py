@@ -134,10 +134,10 @@ def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(runner: DrillR
     runner.write_scenario(
         "split",
         """
-title: The primary's node is cut off from its peers, with clients beside it
+title: The primary's node is isolated from its peers, with clients on that node
 steady: {for: 5s}
 probes:
-  - {kind: sql-write, name: beside, through: service, via: affected, window: 600s}
+  - {kind: sql-write, name: local, through: service, via: affected, window: 600s}
 faults:
   - {fault: isolate, on: {node: worker-with-primary}, lasts: 75s}
 hold: [no acknowledged write lost]
@@ -208,7 +208,7 @@ def test_fault_is_reverted_after_drkit_is_killed(runner: DrillRunner, fault: str
     runner.write_scenario(
         "killed",
         f"""
-title: Nobody is left to undo it
+title: drkit is killed before the revert
 steady: {{for: 3s}}
 probes:
   - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}

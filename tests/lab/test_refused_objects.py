@@ -33,4 +33,4 @@ def test_partial_restore_is_not_called_verified(site: Site, database: Callable[.
     assert result["verified"] is False
     assert "invoice_customer_fkey" in result["refused"]["database/shop"][0]
     assert not site.run("points", "--json").json()["points"][0]["verified"]
-    assert "PART  database/shop" in site.run("verify", "--deep", expect=3).out
+    assert "WARN  database/shop" in site.run("verify", "--deep", expect=3).out

@@ -51,7 +51,7 @@ patches:
   spec: {template: {spec: {terminationGracePeriodSeconds: 6}}}
 """
 SCENARIO = """
-title: nobody may notice anything
+title: no outage is allowed
 probes: [{kind: http, window: 1s}]
 faults: [{fault: power-off, on: {node: worker}, lasts: 30s}]
 """

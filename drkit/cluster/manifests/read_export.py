@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cluster.kube.api import Object
+    from drkit.common.source_details import SourceDetails
     from drkit.common.tar import EntryReader
 
 
@@ -40,7 +41,7 @@ _CLUSTER_PATH_DEPTH: Final = 5
 _NAMESPACED_PATH_DEPTH: Final = 6
 
 
-def exported_kinds(details: Mapping[str, Any]) -> dict[str, Resource]:
+def exported_kinds(details: SourceDetails) -> dict[str, Resource]:
     """Return the kinds in an export, by directory.
 
     Raises:
@@ -62,9 +63,7 @@ def _parse_resource(entry: Mapping[str, Any]) -> Resource:
     )
 
 
-def read_export_files(
-    read: Callable[[int], bytes], details: Mapping[str, Any]
-) -> Iterator[tuple[str, Iterator[bytes]]]:
+def read_export_files(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[str, Iterator[bytes]]]:
     """Yield the path and content chunks of each file. Consume the chunks before advancing.
 
     Raises:
@@ -85,7 +84,7 @@ def read_export_files(
     verifier.finish()
 
 
-def read_raw_objects(read: Callable[[int], bytes], details: Mapping[str, Any]) -> Iterator[tuple[Resource, Object]]:
+def read_raw_objects(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[Resource, Object]]:
     """Yield each unmodified object with its kind. Raises the same errors as ``read_export_files``."""
     verifier = _ExportVerifier(details)
     for path, content in _walk(read):
@@ -139,7 +138,7 @@ def restorable_objects(raw_objects: Iterable[tuple[Resource, Object]]) -> Iterat
 class _ExportVerifier:
     """Compares an archive with the descriptor's details."""
 
-    def __init__(self, details: Mapping[str, Any]) -> None:
+    def __init__(self, details: SourceDetails) -> None:
         self.kinds = exported_kinds(details)
         self._details = details
         self._digests = {path: hashlib.sha256() for path in self.kinds}
@@ -202,7 +201,7 @@ def _unexpected_entry(path: str) -> VerificationFailed:
 
 def extract_export(
     read: Callable[[int], bytes],
-    details: Mapping[str, Any],
+    details: SourceDetails,
     directory: Path,
     extra_files: Iterable[tuple[str, Iterable[bytes]]] = (),
 ) -> int:

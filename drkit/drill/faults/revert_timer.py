@@ -65,7 +65,7 @@ undo() {{
 {body}
 }}
 undo || exit 1
-if [ -e begun ]; then echo {message}; else echo "nothing had been done"; fi
+if [ -e injected ]; then echo {message}; else echo "nothing had been done"; fi
 rm -f undo
 rm -rf {directory}
 """
@@ -82,7 +82,7 @@ unit=$2
 shift 2
 {_LOCK_SCRIPT}
 [ -e undo ] && systemctl is-active --quiet "$unit.timer" || exit {_NOT_ARMED}
-: >begun
+: >injected
 """
 _FIRE_SCRIPT = f"""
 message="{NOTHING_TO_REVERT}"

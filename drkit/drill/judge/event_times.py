@@ -179,7 +179,7 @@ def find_promotions(events: Sequence[TimedEvent], faults: FaultHistory) -> list[
 
 
 def find_rescheduled_pods(drill: Drill, events: Sequence[TimedEvent], faults: FaultHistory) -> list[TimedEvent]:
-    """Return the ready events of the pods that replaced those hit by a fault.
+    """Return the ready events of the pods that replaced those affected by a fault.
 
     A replacement belongs to the same workload, was created after the first fault and runs on an unaffected node. An
     existing pod that becomes ready again does not count.

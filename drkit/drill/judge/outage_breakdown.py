@@ -204,7 +204,7 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
         ends={
             BALANCER: [timed for timed in events if timed.kind == record.TARGET_UNHEALTHY],
             ENDPOINTS: [
-                timed for timed in events if timed.kind == record.ENDPOINT_REMOVED and _was_hit(timed, targets)
+                timed for timed in events if timed.kind == record.ENDPOINT_REMOVED and _was_targeted(timed, targets)
             ],
             RESCHEDULING: find_rescheduled_pods(drill, events, faults),
             PROMOTION: find_promotions(events, faults),
@@ -214,7 +214,7 @@ def collect_causes(drill: Drill, events: Sequence[TimedEvent], faults: FaultHist
     )
 
 
-def _was_hit(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
+def _was_targeted(endpoint: TimedEvent, targets: AbstractSet[str]) -> bool:
     pod = f"{endpoint.event.subject.partition('/')[0]}/{endpoint.event.details.get('pod')}"
     # The endpoints of API servers name no node.
     return not endpoint.node or endpoint.node in targets or pod in targets

@@ -165,7 +165,7 @@ def _check_steady_state(
             f" before the fault, last {format_seconds(times.fault_sent - violations[-1].due)} before it"
         )
     elif failed:
-        yield note(f"{spec.name} failed {format_count(len(failed), 'time')} before its steady state had begun")
+        yield note(f"{spec.name} failed {format_count(len(failed), 'time')} before its steady state had started")
 
 
 def _check_resolution(spec: ExpectedSeries) -> Iterator[VerdictFinding]:

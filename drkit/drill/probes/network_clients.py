@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
 import dns.exception
@@ -239,85 +238,35 @@ def _enable_keepalive(connection: socket.socket, timeout: float) -> None:
 class DnsProbeClient:
     """Client of ``dns`` probes: looks up one name on one server and expects at least one record.
 
-    Over TCP, a server may close an idle connection at any time (RFC 7766, 6.2.3).
+    It uses TCP, because an SSH tunnel cannot carry UDP. A server may close an idle connection at any time (RFC 7766, 6.2.3).
     """
 
     writes = False
     reconnects = True
 
     def __init__(self, request: DnsRequest, tunnels: TunnelAddresses) -> None:
-        self._request = request
+        self._name = request.name
         self._dialer = Dialer(request.server, tunnels)
 
-    async def open(self) -> DnsOverTcp | DnsOverUdp:
-        if self._request.tcp:
-            return DnsOverTcp(await self._dialer.connect(), self._request)
-        loop = asyncio.get_running_loop()
-        _, connection = await loop.create_datagram_endpoint(
-            lambda: DnsOverUdp(self._request), remote_addr=self._dialer.next_address()
-        )
-        return connection
+    async def open(self) -> DnsProbeConnection:
+        return DnsProbeConnection(await self._dialer.connect(), self._name)
 
 
-class DnsOverTcp(StreamConnection):
+class DnsProbeConnection(StreamConnection):
     """A TCP connection to a DNS server."""
 
-    def __init__(self, stream: ProbeStream, request: DnsRequest) -> None:
+    def __init__(self, stream: ProbeStream, name: str) -> None:
         super().__init__(stream)
-        self._request = request
+        self._name = name
 
     async def request(self, row: int | None) -> ProbeReply:  # noqa: ARG002 - required by the protocol
-        query = _build_dns_query(self._request)
+        query = dns.message.make_query(self._name, "A")
         wire = query.to_wire()
         self._stream.write(len(wire).to_bytes(_DNS_LENGTH_BYTES, "big") + wire)
         await self._stream.receive_at_least(_DNS_LENGTH_BYTES)
         size = int.from_bytes(self._stream.take(_DNS_LENGTH_BYTES), "big")
         await self._stream.receive_at_least(size)
         return _check_dns_response(query, self._stream.take(size))
-
-
-class DnsOverUdp(asyncio.DatagramProtocol):
-    """A UDP socket connected to one DNS server."""
-
-    in_doubt = False
-    ended = False
-
-    def __init__(self, request: DnsRequest) -> None:
-        self._request = request
-        self._transport: asyncio.DatagramTransport | None = None
-        self._waiter: asyncio.Future[bytes] | None = None
-        self._query_id = b""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # In Python 3.11, the transport does not inherit from DatagramTransport.
-        self._transport = cast("asyncio.DatagramTransport", transport)
-
-    def datagram_received(self, data: bytes, addr: object) -> None:  # noqa: ARG002 - the socket is connected
-        """Accept the response to the current query and ignore late responses to earlier ones."""
-        if self._waiter is not None and not self._waiter.done() and data[: len(self._query_id)] == self._query_id:
-            self._waiter.set_result(data)
-
-    def error_received(self, exc: Exception) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(exc)
-
-    async def request(self, row: int | None) -> ProbeReply:  # noqa: ARG002 - required by the protocol
-        """Send the query once. A lost datagram counts as a failure."""
-        assert self._transport is not None  # noqa: S101 - set by connection_made
-        query = _build_dns_query(self._request)
-        wire = query.to_wire()
-        self._query_id = wire[:2]
-        self._waiter = asyncio.get_running_loop().create_future()
-        self._transport.sendto(wire)
-        return _check_dns_response(query, await self._waiter)
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
-
-def _build_dns_query(request: DnsRequest) -> dns.message.QueryMessage:
-    return dns.message.make_query(request.name, request.record)
 
 
 def _check_dns_response(query: dns.message.Message, wire: bytes) -> ProbeReply:

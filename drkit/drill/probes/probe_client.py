@@ -288,14 +288,10 @@ class Dialer:
         self._tunnel, self._tunnels = target.tunnel, tunnels
         self._addresses = itertools.cycle([] if target.tunnel else resolve_host(target.host, target.port))
 
-    def next_address(self) -> Address:
-        """Return the address for the next request. Raises ``RequestFailed`` if the tunnel is broken."""
-        return self._tunnels.lookup(self._tunnel) if self._tunnel else next(self._addresses)
-
     @contextmanager
     def attempt(self) -> Iterator[Address]:
         """Yield the address to connect to. A tunnel that refuses the connection is reported as broken."""
-        address = self.next_address()
+        address = self._tunnels.lookup(self._tunnel) if self._tunnel else next(self._addresses)
         try:
             yield address
         except ConnectionRefusedError as error:

@@ -92,17 +92,10 @@ class KubeApiRequest:
 
 @dataclass(frozen=True)
 class DnsRequest:
-    """A DNS query.
-
-    Attributes:
-        record: the record type.
-        tcp: use TCP instead of UDP. Required with a tunnel.
-    """
+    """A query for the IPv4 address of a name."""
 
     server: ProbeAddress
     name: str
-    record: str = "A"
-    tcp: bool = False
 
 
 @dataclass(frozen=True)
@@ -137,8 +130,6 @@ class ConfiguredProbe:
             raise ValueError(f"{self.probe.name}: every and timeout must be at least {MIN_SECONDS} seconds")
         if isinstance(self.request, TcpRequest) and self.request.connect.tunnel and not self.request.expect:
             raise ValueError(f"{self.probe.name}: a tunnel always accepts connections: set the response to expect")
-        if isinstance(self.request, DnsRequest) and self.request.server.tunnel and not self.request.tcp:
-            raise ValueError(f"{self.probe.name}: a tunnel cannot carry UDP: use TCP")
 
 
 # The request types differ only in their fields, so extra fields must not match.

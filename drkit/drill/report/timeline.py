@@ -23,22 +23,22 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import FaultTimes, Verdict
 
 
-TROUBLE, RECOVERY, DECISION = "trouble", "recovery", "decision"
+FAILURE, RECOVERY, DECISION = "failure", "recovery", "decision"
 _EVENT_LABELS = {
     record.NEW_PRIMARY: (DECISION, "promoted", "promotions"),
     record.FAILING_OVER: (DECISION, "failing over", "clusters failing over"),
-    record.NODE_NOT_READY: (TROUBLE, "not ready", "nodes not ready"),
-    record.TARGET_UNHEALTHY: (TROUBLE, "unhealthy", "targets unhealthy"),
-    record.API_LOST: (TROUBLE, "API lost", "times API lost"),
+    record.NODE_NOT_READY: (FAILURE, "not ready", "nodes not ready"),
+    record.TARGET_UNHEALTHY: (FAILURE, "unhealthy", "targets unhealthy"),
+    record.API_LOST: (FAILURE, "API lost", "times API lost"),
     record.API_RESTORED: (RECOVERY, "API back", "times API back"),
     record.NODE_READY: (RECOVERY, "ready", "nodes ready"),
     record.TARGET_HEALTHY: (RECOVERY, "healthy", "targets healthy"),
     record.WAIT_ENDED: (RECOVERY, "wait ended", "waits ended"),
-    record.NODE_TAINTED: (TROUBLE, "tainted", "nodes tainted"),
-    record.ENDPOINT_REMOVED: (TROUBLE, "endpoint removed", "endpoints removed"),
+    record.NODE_TAINTED: (FAILURE, "tainted", "nodes tainted"),
+    record.ENDPOINT_REMOVED: (FAILURE, "endpoint removed", "endpoints removed"),
     record.ENDPOINT_ADDED: (RECOVERY, "endpoint added", "endpoints added"),
-    record.POD_NOT_READY: (TROUBLE, "not ready", "pods not ready"),
-    record.POD_DELETED: (TROUBLE, "deleted", "pods deleted"),
+    record.POD_NOT_READY: (FAILURE, "not ready", "pods not ready"),
+    record.POD_DELETED: (FAILURE, "deleted", "pods deleted"),
     record.POD_CREATED: (RECOVERY, "created", "pods created"),
     record.POD_READY: (RECOVERY, "ready", "pods ready"),
 }
@@ -246,7 +246,7 @@ class _Timeline:
         for placed in sorted(self._markers, key=lambda placed: placed.marker.x):
             x, y = placed.marker.x, self._lanes_top + placed.lane * _LANE_HEIGHT + 12
             tooltip = "\n".join(_describe_event(event, self._origin) for event in placed.marker.events)
-            yield f'<g class="seen {placed.marker.css_class}"><circle cx="{x:.1f}" cy="{y:g}" r="3.5"/>'
+            yield f'<g class="event {placed.marker.css_class}"><circle cx="{x:.1f}" cy="{y:g}" r="3.5"/>'
             if placed.anchor:
                 label_x = x + (8 if placed.anchor == "start" else -8)
                 yield (

@@ -163,7 +163,7 @@ class _RowRenderer:
         tooltip = f"{verdict_text.series_label(self._series)}: {verdict_text.format_failures(self._series)} failed"
         yield f'<g class="strip"><title>{escape_html(tooltip)}</title>'
         yield (
-            f'<rect class="ground" x="{left:g}" y="{base - _STRIP_HEIGHT:g}" '
+            f'<rect class="track" x="{left:g}" y="{base - _STRIP_HEIGHT:g}" '
             f'width="{right - left:g}" height="{_STRIP_HEIGHT:g}"/>'
         )
         wide = len(self._cells) > 0 and (right - left) / len(self._cells) >= _MIN_WIDTH_FOR_GAP

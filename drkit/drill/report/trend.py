@@ -213,7 +213,7 @@ def _page_body(trend: Trend) -> Iterator[str]:
         yield "</div>"
     yield '<figcaption><ul class="legend"><li><i class="dot good"></i>passed</li>'
     yield '<li><i class="dot bad"></i>exceeded</li>'
-    yield '<li><i class="dot void"></i>invalid run</li><li><i class="limit"></i>the window</li></ul>'
+    yield '<li><i class="dot invalid"></i>invalid run</li><li><i class="limit"></i>the window</li></ul>'
     yield "</figcaption></figure>"
     headings = [("started", 0), ("verdict", 0), *((escape_html(line.probe), 1) for line in trend.lines)]
     rows = [
@@ -309,7 +309,7 @@ def _draw_window(points: Sequence[TrendPoint], positions: Sequence[float], step:
 
 
 def _draw_dot(point: TrendPoint, run: TrendRun, x: float, top: float) -> Iterator[str]:
-    css_class = "void" if not point.is_valid else "good" if point.within_window else "bad"
+    css_class = "invalid" if not point.is_valid else "good" if point.within_window else "bad"
     y = _y(point.seconds, top)
     tooltip = f"{run.run}: {outcome_label(run.outcome)}\n{format_point(point)}"
     yield f'<g class="dot {css_class}">'

@@ -246,7 +246,7 @@ def _parse_predicted_parts(prediction: Any) -> list[tuple[str, float]]:
 
 def segment_class(name: str) -> str:
     """Return the CSS class of a segment, such as ``part-0``."""
-    return f"part-{PARTS.index(name if name in PARTS else OTHER)}" if name else "part-whole"
+    return f"part-{PARTS.index(name if name in PARTS else OTHER)}" if name else "part-total"
 
 
 def render_breakdowns(breakdowns: Sequence[OutageBreakdown]) -> str:
@@ -308,7 +308,7 @@ def _draw_bar(segments: Sequence[BarSegment], axis: TimeAxis, y: float, height: 
         # Leave a one-pixel gap between segments, as long as they stay visible.
         width = max(right - left - 1, min(right - left, 1.0), 0.5)
         text = f"{segment.name} {segment.ended - segment.began:.1f} s"
-        yield f'<g class="piece {segment_class(segment.name)}">'
+        yield f'<g class="segment {segment_class(segment.name)}">'
         yield f'<rect x="{left:.1f}" y="{y:g}" width="{width:.1f}" height="{height:g}" rx="1.5"/>'
         if height == _BAR_HEIGHT and CHAR_WIDTH * len(text) + 14 <= width:
             yield f'<text class="inside" x="{left + 7:.1f}" y="{y + 15:g}">{escape_html(text)}</text>'

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from drkit.cluster.cnpg import PostgresInstance
     from drkit.cluster.kube.api import KubeApi, Object, Resource
     from drkit.cluster.volume_claims import Claim
+    from drkit.common.source_details import SourceDetails
 
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
@@ -45,7 +46,7 @@ _GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replicat
 
 
 def remove_old_cluster(
-    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, Mapping[str, Any]], restore_id: str
+    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, SourceDetails], restore_id: str
 ) -> tuple[str, ...]:
     """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
 

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from drkit.cluster.kube.api import Object
+    from drkit.common.source_details import SourceDetails
 
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
@@ -59,7 +60,7 @@ class ReplacementCluster:
 
 
 def build_replacement(
-    original: Object, secrets: Iterable[Object], databases: Mapping[str, Mapping[str, Any]], restore_id: str
+    original: Object, secrets: Iterable[Object], databases: Mapping[str, SourceDetails], restore_id: str
 ) -> ReplacementCluster:
     """Derive the replacement from the original Cluster.
 
@@ -119,7 +120,7 @@ def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
     return login
 
 
-def _locale_options(details: Mapping[str, Any]) -> Object:
+def _locale_options(details: SourceDetails) -> Object:
     """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
     original = fields.mapping(details, "properties")
     if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
@@ -178,7 +179,7 @@ def postgres_major(cluster: Object) -> int | None:
     return int(tag[1]) if tag else None
 
 
-def find_incompatibilities(cluster: Object, databases: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def find_incompatibilities(cluster: Object, databases: Mapping[str, SourceDetails]) -> list[str]:
     """Return the reasons why the dumps cannot be loaded into a Cluster: its version or its volume size.
 
     Args:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from pydantic import TypeAdapter
 
@@ -39,8 +39,9 @@ from drkit.restore.request import LATEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from typing import BinaryIO
+    from typing import BinaryIO, cast
 
+    from drkit.common.source_details import SourceDetails
     from drkit.points.catalog import Catalog
     from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
     from drkit.postgres.scratch.server import ScratchServer
@@ -242,7 +243,7 @@ class PointInTimeRecovery:
             directory = self._root / f"{point}.{os.getpid()}"
             directory.mkdir(mode=0o700, parents=True)
             sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
-            details: dict[str, Any] = {"passwords": True}
+            details: SourceDetails = {"passwords": True}
             if physical and cluster and cluster.databases is None:
                 details["physical"] = _export_files(scratch, directory, window)
             options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
@@ -263,7 +264,7 @@ class PointInTimeRecovery:
             present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
         databases = {f"database/{choice.stream}/{name}": name for name in present} if is_cnpg else {}
         # The planner recognizes the databases of CloudNativePG by this detail.
-        instance = {"instance": RECOVERED} if is_cnpg else {}
+        instance: SourceDetails = {"instance": {"role": RECOVERED}} if is_cnpg else {}
         sources = []
         for source, name in {**choice.databases, **databases}.items():
             if not self._is_selected(source):
@@ -282,7 +283,9 @@ class PointInTimeRecovery:
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
         content = self._archive.config.proofs == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, content=content) as dump:
-            return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
+            return replace(
+                _save_source(dump, source, "database.dump", directory), details=cast("SourceDetails", dump.details())
+            )
 
 
 def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:

@@ -58,7 +58,7 @@ class Shares:
     """A repository for each pod."""
 
     def __init__(self, directory: Path) -> None:
-        settings = {"url": str(directory / "vault"), "passphrase": {"env": "NOT_ASKED_FOR"}}
+        settings = {"url": str(directory / "vault"), "passphrase": {"env": "UNSET_VARIABLE"}}
         vaults = {"databases": settings} | {f"databases-{name}": settings for name in NAMES}
         key = {"file": str(directory / "signing.key")}
         self.config = Config.model_validate({"vaults": vaults, "signing_key": key, "sealing": "together"})
@@ -138,7 +138,7 @@ def test_interrupted_sealing_resumes_with_the_same_descriptor(shares: Shares, mo
     vault = shares.vaults["databases-c"]
 
     def refuse(name: str, stream: ArchiveInput, **_: object) -> StoredArchive:
-        raise DrkitError("cut off")
+        raise DrkitError("interrupted")
 
     with monkeypatch.context() as context:
         context.setattr(vault, "store", refuse)
@@ -192,11 +192,11 @@ def test_interrupted_cleanup_does_not_change_a_sealed_point(shares: Shares, monk
         shares.store(name)
 
     def refuse(_: object) -> None:
-        raise DrkitError("cut off")
+        raise DrkitError("interrupted")
 
     with monkeypatch.context() as context:
         context.setattr(shares.vaults["databases-b"], "delete", refuse)
-        with pytest.raises(DrkitError, match="cut off"):
+        with pytest.raises(DrkitError, match="interrupted"):
             shares.seal()
     [before] = shares.points().points
     resealed = shares.seal()

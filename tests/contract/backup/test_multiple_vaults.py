@@ -53,7 +53,7 @@ class Vaults(dict[str, MemoryVault]):
 
     def __init__(self, directory: Path) -> None:
         super().__init__({name: MemoryVault(name) for name in BOTH})
-        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="NOT_ASKED_FOR"))
+        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
         self.config = Config.model_validate(
             {
                 "cluster": {"vaults": list(BOTH)},

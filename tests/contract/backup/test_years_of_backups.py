@@ -38,7 +38,7 @@ def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="NOT_ASKED_FOR"))
+    settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
     config = Config.model_validate({"vaults": {"cluster": settings}, "signing_key": {"file": tmp_path / "signing.key"}})
     vaults, reporter = {"cluster": MemoryVault("cluster")}, PlainReporter()
     clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))

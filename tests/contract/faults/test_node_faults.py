@@ -226,7 +226,7 @@ def test_k3s_binary_is_replaced_and_restored(context: FaultContext, machine: Mac
         ("fill-disk", {"path": "/no/such/directory", "leave_bytes": 0}, "no directory"),
         ("fill-disk", {"path": SMALL_DISK, "leave_bytes": 2**40}, "already has only"),
         ("kill-process", {"process": "postgres"}, "no postgres"),
-        ("restart-service", {"unit": "k3s-of-nobody"}, "is not running"),
+        ("restart-service", {"unit": "missing-unit"}, "is not running"),
         ("isolate", {"peers": []}, "no addresses to block"),
         ("isolate", {"peers": ["not an address"]}, "not an address"),
         ("isolate-from-api", {"servers": ["172.17.0.1"]}, "expected an address with a port"),

@@ -321,7 +321,7 @@ def test_target_selected_by_label_cannot_be_detached(power: HetznerPower) -> Non
 
 def test_server_unknown_to_provider_is_refused(context: FaultContext) -> None:
     assert "no machine" in refusal_reason(
-        inject_faults.create_fault(Injection("power-off", "nobody", 0.0, 1.0), context)
+        inject_faults.create_fault(Injection("power-off", "missing-node", 0.0, 1.0), context)
     )
 
 

@@ -91,7 +91,7 @@ def test_only_expired_rehearsals_are_removed(
     assert list(reap_restores(CONFIG, provider, NOW)) == []
     monkeypatch.setenv("HCLOUD_ENDPOINT", api.endpoint)
     monkeypatch.setenv("PROJECT", api.token)
-    vault = {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}
+    vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
     clusters = {"new": {"provider": "hetzner", "token": {"env": "PROJECT"}}}
     config = Config.model_validate({"vaults": {"cluster": vault}, "clusters": clusters})
     assert reap_target(config, "new", NOW + timedelta(hours=1), RecordingReporter())
@@ -131,7 +131,7 @@ class SchedulerHost:
 
     def __init__(self, directory: Path, notifications: Sink) -> None:
         self.config = directory / "drkit.yaml"
-        vault = {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}, "schedule": "0 3 * * *"}
+        vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}, "schedule": "0 3 * * *"}
         clusters = {
             name: {"provider": "hetzner", "token": {"env": variable}}
             for name, variable in (("other", "OTHER_PROJECT"), ("new", "PROJECT"))

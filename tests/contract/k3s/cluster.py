@@ -63,7 +63,7 @@ def pods_running(server: Node) -> set[str]:
 
 def fetch_from_pod(server: Node, source: str, url: str) -> str:
     """Request ``url`` from the pod ``source`` and return the response."""
-    return server.kubectl("exec", source, "--", "/probe", "ask", url).output.strip()
+    return server.kubectl("exec", source, "--", "/probe", "get", url).output.strip()
 
 
 def all_services_reachable(server: Node) -> bool:

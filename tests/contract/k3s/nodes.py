@@ -156,7 +156,7 @@ def paused_nodes(*nodes: Node) -> Iterator[None]:
         return set(docker("inspect", "--format={{.State.Paused}}", *containers).split()) == {"true"}
 
     try:
-        until(try_pause, 60.0, "the machines' standing still")
+        until(try_pause, 60.0, "the machines to pause")
         yield
     finally:
         for container in containers:

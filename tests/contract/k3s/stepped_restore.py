@@ -326,7 +326,7 @@ def run_and_kill(file: Path, step: str, seconds: float) -> None:
     argv = [sys.executable, "-m", "tests.contract.k3s.stepped_restore", str(file), step]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
-        assert child.stdout.readline() == b"begun\n"
+        assert child.stdout.readline() == b"started\n"
         try:
             child.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -337,7 +337,7 @@ def main() -> None:
     """Run one step of the restore described in a JSON file."""
     work = SteppedRestore(**json.loads(Path(sys.argv[1]).read_text()))
     _ = work.files
-    sys.stdout.write("begun\n")
+    sys.stdout.write("started\n")
     sys.stdout.flush()
     started = time.monotonic()
     work.run(sys.argv[2])

@@ -66,7 +66,7 @@ def _apply(snapshot: AuditSnapshot, patch: Mapping[str, Any]) -> AuditSnapshot:
     kind, meta = KINDS[patch["kind"]], patch["metadata"]
     old = _find_object(snapshot.objects(kind), meta.get("namespace", ""), meta["name"])
     if old is None:
-        assert patch["kind"] == "PodDisruptionBudget", f"{patch} is of an object that is not there"
+        assert patch["kind"] == "PodDisruptionBudget", f"{patch} targets a missing object"
         return replace(snapshot, listed={**snapshot.listed, kind: (*snapshot.objects(kind), dict(patch))})
     assert old["apiVersion"] == patch["apiVersion"]
     old.update(merge(old, patch))

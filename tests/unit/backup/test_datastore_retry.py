@@ -18,4 +18,4 @@ from drkit.backup.sources.datastore import ELECTION_SECONDS, SNAPSHOT_SECONDS, S
 )
 def test_only_transient_failures_are_retried(stderr: str, seconds: float) -> None:
     """An election takes seconds and a k3s snapshot minutes, but a full disk stays full."""
-    assert ServerFailures(("s2: no way there", stderr)).retry_seconds == seconds
+    assert ServerFailures(("s2: unreachable", stderr)).retry_seconds == seconds

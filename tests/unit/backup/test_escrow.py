@@ -62,7 +62,7 @@ def material(content: bytes = b"secret") -> KeyMaterial:
         (
             EscrowItem("drkit.yaml", "the configuration", "drkit.yaml", b"vaults: {}\n", fingerprint_input=b"1"),
             EscrowItem("vaults.cluster.passphrase", "a passphrase", "keys/a", content, fingerprint_input=content),
-            EscrowItem("cluster.kubeconfig", "the way in", "keys/b", b"large", essential=False),
+            EscrowItem("cluster.kubeconfig", "API access", "keys/b", b"large", essential=False),
         ),
         (MissingItem("cluster.token", "it is not set"),),
     )

@@ -39,7 +39,7 @@ def terminal(typed: bytes) -> Iterator[int]:
 def test_the_prompt_shows_the_consequence_and_accepts_the_name(capsys: pytest.CaptureFixture[str]) -> None:
     """The prompt goes to the terminal and leaves stdout free for --json."""
     with terminal(b"docfast\n") as screen:
-        require_cluster_name("docfast", given="", consequence=CONSEQUENCE)
+        require_cluster_name("docfast", confirmation="", consequence=CONSEQUENCE)
         os.write(sys.stderr.fileno(), b"END")
         output = b""
         while b"END" not in output:
@@ -52,15 +52,15 @@ def test_the_prompt_shows_the_consequence_and_accepts_the_name(capsys: pytest.Ca
 def test_any_other_answer_is_refused(typed: bytes) -> None:
     """Neither "yes", Enter, Ctrl-D nor a similar name confirms."""
     with terminal(typed), pytest.raises(UsageError, match="not confirmed"):
-        require_cluster_name("docfast", given="", consequence=CONSEQUENCE)
+        require_cluster_name("docfast", confirmation="", consequence=CONSEQUENCE)
 
 
 def test_scripts_need_the_option(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a terminal stdin is not read, so that a script never hangs at the prompt."""
     monkeypatch.setattr(sys, "stdin", io.StringIO("docfast\n"))
     with pytest.raises(UsageError, match=CONSEQUENCE) as refused:
-        require_cluster_name("docfast", given="", consequence=CONSEQUENCE)
+        require_cluster_name("docfast", confirmation="", consequence=CONSEQUENCE)
     assert "--confirm docfast" in refused.value.hint
     with pytest.raises(UsageError, match="for cluster docfast, not staging"):
-        require_cluster_name("docfast", given="staging", consequence=CONSEQUENCE)
-    require_cluster_name("docfast", given="docfast", consequence=CONSEQUENCE)
+        require_cluster_name("docfast", confirmation="staging", consequence=CONSEQUENCE)
+    require_cluster_name("docfast", confirmation="docfast", consequence=CONSEQUENCE)

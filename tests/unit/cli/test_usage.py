@@ -16,6 +16,7 @@ from drkit.cli.common import indent_lines
 from drkit.cli.completion import cache_names
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
+from drkit.common.errors import EXIT_CODES
 from drkit.common.text_format import fit_table
 
 
@@ -35,7 +36,7 @@ def test_help_fits_80_columns_and_ends_with_the_exit_codes(command: tuple[str, .
     result = CliRunner().invoke(app, [*command, "--help"])
     assert result.exit_code == 0
     assert max(map(len, result.output.splitlines())) <= 80
-    assert not re.search(r"<(str|path|int|float|list)", result.output)
+    assert not re.search(r"<(str|path|int|float|list)|x[<>]=", result.output)
     subcommands = getattr(COMMANDS[command], "commands", {})
     for subcommand in subcommands.values():
         assert subcommand.hidden or subcommand.help.splitlines()[0] in result.output
@@ -94,6 +95,20 @@ def test_missing_configuration_exits_with_4(command: tuple[str, ...]) -> None:
     assert CliRunner().invoke(app, [*command, "--config", "/nonexistent/drkit.yaml"]).exit_code == 4
 
 
+@pytest.mark.parametrize(("command", "code"), [("restore", 3), ("lab rehearse", 21)])
+def test_help_lists_the_exit_code_of_an_incomplete_result(command: str, code: int) -> None:
+    assert f"{code} {EXIT_CODES[code]}" in " ".join(CliRunner().invoke(app, f"{command} --help").output.split())
+
+
+@pytest.mark.parametrize("command", ["status", "runbook every-server-lost"])
+def test_unwritable_report_is_a_usage_error(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PASSPHRASE", "correct horse")
+    Path("drkit.yaml").write_text("vaults: {cluster: {url: vault, passphrase: {env: PASSPHRASE}}}")
+    result = CliRunner().invoke(app, f"{command} --html drkit.yaml/report.html")
+    assert (result.exit_code, "cannot write drkit.yaml/report.html" in result.stderr) == (2, True)
+
+
 def test_indenting_expands_tabs_and_replaces_control_characters() -> None:
     """PostgreSQL indents continuation lines with a tab."""
     assert indent_lines("failed\n\tIs it up?\x1b[31m", 2) == "  failed\n      Is it up?\N{REPLACEMENT CHARACTER}[31m"
@@ -127,6 +142,8 @@ def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
         ("restore --config my.yaml --to ", ["spare"]),
         ("restore --config my.yaml --only d", ["database", "database/shop"]),
         ("points show --config my.yaml 2", ["20260301T030000Z-abc123"]),
+        ("points files --config my.yaml latest database/", ["database/shop"]),
+        ("runbook every", ["every-server-lost"]),
         ("drill run worker-d", ["worker-down"]),
         ("restore --config none.yaml --to ", []),
     ],

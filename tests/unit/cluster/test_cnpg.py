@@ -112,8 +112,8 @@ class FakePsql:
 
 
 def test_statement_error_has_server_message_and_sqlstate() -> None:
-    running = FakePsql(lambda marker: f'{marker} true 42P01\nrelation "a\nb" is not there\n{marker}\n')
-    with pytest.raises(StatementFailed, match="is not there") as failed:
+    running = FakePsql(lambda marker: f'{marker} true 42P01\nrelation "a\nb" does not exist\n{marker}\n')
+    with pytest.raises(StatementFailed, match="does not exist") as failed:
         PsqlSession(running, running.abort).execute("select 1")
     assert failed.value.sqlstate == "42P01"
 

@@ -92,7 +92,7 @@ def test_token_and_datastore_password_are_hidden() -> None:
     parsed = parse_settings({CONFIG: b"token: tok-12345\ndatastore-endpoint: postgres://u:pass-67890@h/db\n"})
     assert "tok-12345" not in repr(parsed)
     assert "pass-67890" not in repr(parsed)
-    assert mask("said: tok-12345") == "said: ***"
+    assert mask("output: tok-12345") == "output: ***"
 
 
 def datastore_files(

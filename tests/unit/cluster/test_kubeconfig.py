@@ -83,7 +83,7 @@ def test_inline_data_takes_precedence_over_files(tmp_path: Path) -> None:
     assert context.check_hostname
 
 
-def test_token_is_masked(tmp_path: Path) -> None:
+def test_token_is_mcalled(tmp_path: Path) -> None:
     access = load_kubeconfig(_config(tmp_path, {"token": "very-secret-token"}))
     assert access.credentials.token == "very-secret-token"
     assert "very-secret" not in repr(access)
@@ -125,7 +125,7 @@ def test_exec_plugin_runs_once_and_without_drkit_secrets(tmp_path: Path, monkeyp
     monkeypatch.setenv("BORG_PASSPHRASE", "secret")
     file = _plugin(
         tmp_path,
-        'echo asked >>"$(dirname "$0")/asked"\n'
+        'echo called >>"$(dirname "$0")/called"\n'
         '[ -z "$BORG_PASSPHRASE" ] || exit 9\n'
         'case "$KUBERNETES_EXEC_INFO" in *ExecCredential*) ;; *) exit 8;; esac\n'
         'echo "{\\"kind\\":\\"ExecCredential\\",\\"status\\":{\\"token\\":\\"$1-$REGION\\",'
@@ -134,7 +134,7 @@ def test_exec_plugin_runs_once_and_without_drkit_secrets(tmp_path: Path, monkeyp
     identity = CredentialProvider(load_kubeconfig(file), SystemClock())
     assert identity.headers() == {"Authorization": "Bearer get-token-nbg1"}
     assert identity.headers()
-    assert (tmp_path / "asked").read_text() == "asked\n"
+    assert (tmp_path / "called").read_text() == "called\n"
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,9 @@ def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
         assert not any(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not there")
+@pytest.mark.skipif(
+    not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not installed"
+)
 @pytest.mark.parametrize("follow", [(), ("-f",)])
 @pytest.mark.parametrize("forks", [1, 2])
 @pytest.mark.parametrize("command", [node.watcher_command, pod_exec.terminate_on_eof])

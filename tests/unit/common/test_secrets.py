@@ -64,7 +64,7 @@ def test_missing_secret_error_names_key_and_source(secret: Secret, message: str)
 def test_fetched_secret_is_masked_automatically(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("correct horse\n")
     secrets.fetch(Secret(file=tmp_path / "secret"), "passphrase")
-    assert redaction.mask("borg said: 'correct horse'?") == "borg said: '***'?"
+    assert redaction.mask("borg reported: 'correct horse'?") == "borg reported: '***'?"
 
 
 def test_url_encoded_secret_is_masked() -> None:

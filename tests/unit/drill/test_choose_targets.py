@@ -120,7 +120,7 @@ def test_client_probe_requires_exactly_one_affected_worker() -> None:
         {"fault": "drain", "on": {"node": "worker", "which": "each"}},
     ):
         message = _preflight_error(reference(), _scenario(fault, probes=(client,))).message
-        assert "needs a scenario that hits one node, a worker" in message
+        assert "needs a scenario that targets one node, a worker" in message
 
 
 def test_three_server_scenario_is_refused_on_single_server() -> None:
@@ -211,7 +211,7 @@ def test_injection_options_include_peers_and_api_servers() -> None:
 @pytest.mark.parametrize(
     ("selector", "message"),
     [
-        ({"node": "worker", "name": "k3s-w9"}, "called k3s-w9 can be hit; there are 2: k3s-w2, k3s-w1"),
+        ({"node": "worker", "name": "k3s-w9"}, "called k3s-w9 can be targeted; there are 2: k3s-w2, k3s-w1"),
         ({"node": "worker", "name": "k3s-mgr"}, "no node that is a worker"),
         ({"node": "with-primary", "cluster": "postgres/other"}, "called postgres/other; available: postgres/main-db"),
     ],

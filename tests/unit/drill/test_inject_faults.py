@@ -212,7 +212,7 @@ def test_confirmation_is_retried_on_unreachable_node(
         def confirm(self) -> str:
             self.attempts += 1
             if self.attempts <= failed_attempts:
-                raise NodeUnreachable("no way in")
+                raise NodeUnreachable("connection refused")
             return super().confirm()
 
     with Recorder(tmp_path / "record", 0.0) as recorder:
@@ -225,7 +225,7 @@ def test_confirmation_is_retried_on_unreachable_node(
         for entry in read_record(tmp_path / "record")
         if isinstance(entry, FaultPhase) and entry.phase.endswith("firmed")
     )
-    assert (confirmation.phase, "no way in" in confirmation.message) == (last, last == "unconfirmed")
+    assert (confirmation.phase, "connection refused" in confirmation.message) == (last, last == "unconfirmed")
 
 
 def test_confirmation_timeout_starts_after_injection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

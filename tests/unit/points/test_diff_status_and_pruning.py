@@ -86,6 +86,11 @@ def test_sources_versions_and_sizes_are_compared() -> None:
     ]
 
 
+def test_k3s_upgrade_is_a_difference() -> None:
+    old, new = (descriptor(sources=[source("datastore", details={"k3s": name})]) for name in ("v1.33.1", "v1.34.1"))
+    assert [(change.item, change.after) for change in diff.diff_descriptors(old, new)] == [("k3s", "v1.34.1")]
+
+
 def test_checksums_are_compared_only_if_both_points_have_them() -> None:
 
     def details(checksum: str | None) -> dict[str, object]:

@@ -109,8 +109,8 @@ def test_source_without_a_target_database_is_refused() -> None:
 
 
 def _planning(*names: str, problems: tuple[DrkitError, ...] = ()) -> RestorePlanner:
-    vault = VaultConfig(url="vault", passphrase=Secret(env="NOT_ASKED_FOR"))
-    spare = Target(databases=[DsnDatabase(name="a", dsn=Secret(env="NOT_ASKED_FOR"))])
+    vault = VaultConfig(url="vault", passphrase=Secret(env="UNSET_VARIABLE"))
+    spare = Target(databases=[DsnDatabase(name="a", dsn=Secret(env="UNSET_VARIABLE"))])
     config = Config(vaults={"databases": vault}, clusters={"spare": spare})
     catalog = Catalog((point(NOON, [source(name) for name in names]),), problems)
     return RestorePlanner(config, {}, verifier(), catalog, NOW)
@@ -167,7 +167,7 @@ def test_plan_lists_its_sources_with_their_age() -> None:
 
 def test_plan_is_refused_if_database_was_removed_from_target() -> None:
     restore_plan = _plan(["a", "b"], "database/a", "database/b")
-    config = Config(vaults={"databases": VaultConfig(url="vault", passphrase=Secret(env="NOT_ASKED_FOR"))})
+    config = Config(vaults={"databases": VaultConfig(url="vault", passphrase=Secret(env="UNSET_VARIABLE"))})
     work = DatabaseRestore(config, {}, restore_plan, {}, {"a": parse_dsn("dbname=a", "a")})
     with (
         pytest.raises(PreflightFailed, match="no longer has database b"),

@@ -72,7 +72,7 @@ def config(**target: Any) -> Config:
     """Return a configuration with the target ``new-cluster``."""
     return Config.model_validate(
         {
-            "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}},
+            "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}},
             "health": [{"url": "https://docfast.dev/health"}],
             "clusters": {"new-cluster": {"provider": "hetzner", **target}},
         }

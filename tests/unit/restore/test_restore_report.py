@@ -304,7 +304,7 @@ def test_plan_shows_estimates_or_their_absence() -> None:
     plan = _plan()
     without_history = "\n".join(report_output.format_plan(plan, restore_report.estimate_plan(plan.steps, [], {})))
     assert "no similar restore has run on this machine" in without_history
-    assert "datastore  20260301T030000Z-abc123  5 h 0 min" in without_history
+    assert "datastore  20260301T030000Z-abc123  5 h" in without_history
     with_history = report_output.format_plan(
         plan, restore_report.estimate_plan(plan.steps, [DurationSample("server", 0, 31.0)], {})
     )

@@ -128,7 +128,7 @@ def test_cronjobs_poolers_database_clients_and_external_dns_are_suspended() -> N
         owned(make_object("Deployment", "of-an-operator"), "Widget", "w", "example.com/v1"),
         owned(make_object("Deployment", "pooler"), "Pooler", "pooler", "postgresql.cnpg.io/v1"),
         make_object("Pooler", "pooler", apiVersion="postgresql.cnpg.io/v1"),
-        make_object("Pooler", "somebody-elses", apiVersion="example.com/v1"),
+        make_object("Pooler", "unrelated", apiVersion="example.com/v1"),
     ]
     names = {("Job", "app", "migrate"), ("Deployment", "app", "web"), ("Deployment", "app", "of-an-operator")}
     names |= {("Deployment", "app", "pooler"), ("ReplicaSet", "app", "web-abc")}

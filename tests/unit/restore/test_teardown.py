@@ -23,7 +23,7 @@ def test_failed_removal_is_reported_for_target_with_special_characters() -> None
         "20260301t110000z-abc123",
         RestorePlan(target, (step,), (), request=RestoreRequest(expires=format_timestamp(NOON))).as_json(),
     )
-    vault = {"url": "vault", "passphrase": {"env": "NOT_ASKED_FOR"}}
+    vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
     without_token = {target: {"provider": "hetzner"}, "other": {"provider": "hetzner"}}
     config = Config.model_validate({"vaults": {"cluster": vault}, "clusters": without_token})
     found = reap_all(config, NOON, PlainReporter())

@@ -321,13 +321,13 @@ class _InstantEvent(threading.Event):
 
     def __init__(self, harness: SchedulerHarness) -> None:
         super().__init__()
-        self._scene = harness
+        self._harness = harness
         self.waited: list[float | None] = []
         self.meanwhile: dict[int, Callable[[], object]] = {}
 
     def wait(self, timeout: float | None = None) -> bool:
         self.waited.append(timeout)
-        self._scene.clock.advance(seconds=timeout or 0)
+        self._harness.clock.advance(seconds=timeout or 0)
         self.meanwhile.get(len(self.waited), lambda: None)()
         return self.is_set()
 

@@ -34,7 +34,7 @@ def _after_run(
 
 def _ended(due: datetime, at: datetime, outcome: JobOutcome, status: int | None) -> FinishedRun:
     return FinishedRun(
-        due=due, started=at, ended=at + MINUTE, seconds=60.0, outcome=outcome, exit_code=status, summary="said"
+        due=due, started=at, ended=at + MINUTE, seconds=60.0, outcome=outcome, exit_code=status, summary="summary"
     )
 
 
@@ -262,7 +262,7 @@ def test_show_lists_next_run_and_last_result() -> None:
             "2026-03-02 04:00",
             "1 min 0 s",
             "never",
-            "FAILED: said",
+            "FAILED: summary",
         ],
         ["prune", "0 3 * * * UTC", "2026-03-03 03:00", "never", "", "never", ""],
     ]

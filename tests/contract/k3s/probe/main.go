@@ -1,4 +1,4 @@
-// The program in the pods of the k3s contract suite: it says who it is, and asks others who they are.
+// The program in the pods of the k3s contract suite. It serves its own name; `probe get URL` prints another pod's.
 package main
 
 import (
@@ -10,25 +10,25 @@ import (
 )
 
 func main() {
-	if len(os.Args) > 2 && os.Args[1] == "ask" {
-		os.Exit(ask(os.Args[2]))
+	if len(os.Args) > 2 && os.Args[1] == "get" {
+		os.Exit(get(os.Args[2]))
 	}
-	http.HandleFunc("/", func(answer http.ResponseWriter, _ *http.Request) {
-		fmt.Fprintln(answer, os.Getenv("NAME"))
+	http.HandleFunc("/", func(response http.ResponseWriter, _ *http.Request) {
+		fmt.Fprintln(response, os.Getenv("NAME"))
 	})
 	fmt.Fprintln(os.Stderr, http.ListenAndServe(":8080", nil))
 	os.Exit(1)
 }
 
-func ask(url string) int {
+func get(url string) int {
 	client := http.Client{Timeout: 5 * time.Second}
-	answer, err := client.Get(url)
+	response, err := client.Get(url)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
-	defer answer.Body.Close()
-	_, err = io.Copy(os.Stdout, answer.Body)
+	defer response.Body.Close()
+	_, err = io.Copy(os.Stdout, response.Body)
 	if err != nil {
 		return 1
 	}

@@ -1,5 +1,4 @@
-// Reads a dashboard from its input by the schema that Grafana publishes: a field that it does not know, lacks or has
-// otherwise is an error.
+// Validates the dashboard on stdin against Grafana's schema. Unknown, missing and mistyped fields are errors.
 package main
 
 import (
@@ -37,7 +36,7 @@ func main() {
 
 func check(text []byte, known *cog.Runtime) error {
 	strict, read := dashboard.Dashboard{}, dashboard.Dashboard{}
-	// Where nothing is wrong this is an error without errors in it, and what was read is not kept.
+	// For a valid dashboard, this returns an error with an empty message. It does not keep what it has parsed.
 	if err := strict.UnmarshalJSONStrict(text); err != nil && err.Error() != "" {
 		return err
 	}
@@ -45,13 +44,13 @@ func check(text []byte, known *cog.Runtime) error {
 		return err
 	}
 	found := []error{read.Validate()}
-	for _, each := range read.Panels {
-		if each.Panel == nil {
+	for _, panel := range read.Panels {
+		if panel.Panel == nil {
 			continue // a row
 		}
-		// Options of a type that is not registered are taken as they are.
-		if _, is := known.ConfigForPanelcfgVariant(each.Panel.Type); !is {
-			found = append(found, fmt.Errorf("panels of type %s are not checked yet: register it", each.Panel.Type))
+		// The options of an unregistered type would not be validated.
+		if _, is := known.ConfigForPanelcfgVariant(panel.Panel.Type); !is {
+			found = append(found, fmt.Errorf("panels of type %s are not checked yet: register it", panel.Panel.Type))
 		}
 	}
 	return errors.Join(found...)

@@ -148,7 +148,7 @@ def test_failures_before_steady_state_period_are_only_noted() -> None:
     entries = page_drill().entries()  # steady from 1 s to 11 s
     verdict = judge_record(fail_requests(entries, 0, 1))
     assert verdict.outcome == PASSED
-    assert has_note(verdict, "page failed 2 times before its steady state had begun")
+    assert has_note(verdict, "page failed 2 times before its steady state had started")
     assert verdict.series[0].failed == 12
     assert len(verdict.series[0].outages) == 1
     assert judge_record(fail_requests(entries, 2)).outcome == INVALID

@@ -32,7 +32,7 @@ from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_wr
 from drkit.drill.record import FAILED, OK, UNKNOWN
 from drkit.lab.workload.artifacts import generate_certificate
 from tests.unit.drill.probes import fake_servers
-from tests.unit.drill.probes.fake_servers import ERROR, SILENT, TRUNCATED, DnsOverUdp, Target
+from tests.unit.drill.probes.fake_servers import ERROR, SILENT, TRUNCATED, Target
 from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class ProbeClientSuite(ABC):
         self.authority, self.context = certificate
 
     @abstractmethod
-    def target(self) -> Target | DnsOverUdp:
+    def target(self) -> Target:
         """Return the server to probe."""
 
     @abstractmethod
@@ -85,10 +85,8 @@ class ProbeClientSuite(ABC):
                 for result in probe_run.results():
                     assert (result.outcome, result.message) == (OK, "")
                     assert result.due <= result.sent <= result.at
-                if isinstance(target, Target):
-                    assert target.connections == len(probe_run.results(session=False)) + 1, (
-                        "plus one persistent connection"
-                    )
+                requests = len(probe_run.results(session=False))
+                assert target.connections == requests + 1, "plus one persistent connection"
 
         asyncio.run(scenario())
 
@@ -125,7 +123,7 @@ class ProbeClientSuite(ABC):
                 await target.set_mode(TRUNCATED)
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}) as probe_run:
                     results = await probe_run.wait_for_outcome(self.truncated_outcome)
-                assert {result.message for result in results} <= {"closed", "reset", "invalid DNS"}
+                assert {result.message for result in results} <= {"closed", "reset"}
 
         asyncio.run(scenario())
 
@@ -233,7 +231,7 @@ class TestControl(ProbeClientSuite):
         return create_control_client(("127.0.0.1", port), NO_TUNNELS, TIMEOUT)
 
 
-class TestDnsOverTcp(ProbeClientSuite):
+class TestDns(ProbeClientSuite):
     error = "SERVFAIL"
 
     def target(self) -> Target:
@@ -241,18 +239,8 @@ class TestDnsOverTcp(ProbeClientSuite):
 
     def kind(self, port: int) -> ProbeClient:
         return DnsProbeClient(
-            DnsRequest(ProbeAddress("127.0.0.1", port), "kubernetes.default.svc.cluster.local.", tcp=True), NO_TUNNELS
+            DnsRequest(ProbeAddress("127.0.0.1", port), "kubernetes.default.svc.cluster.local."), NO_TUNNELS
         )
-
-
-class TestDnsOverUdp(ProbeClientSuite):
-    error = "SERVFAIL"
-
-    def target(self) -> DnsOverUdp:
-        return DnsOverUdp()
-
-    def kind(self, port: int) -> ProbeClient:
-        return DnsProbeClient(DnsRequest(ProbeAddress("127.0.0.1", port), "docfast.example"), NO_TUNNELS)
 
 
 class TestSqlRead(ProbeClientSuite):

@@ -59,7 +59,7 @@ def test_configuration_round_trips_through_json() -> None:
         ("kube-api", KubeApiRequest(token, ProbeAddress("", 0, "api"))),
         ("kube-api", KubeApiRequest(plugin)),
         ("kube-api", KubeApiRequest(file)),
-        ("dns", DnsRequest(ProbeAddress("10.43.0.10", 53, "dns"), "kubernetes.default", tcp=True)),
+        ("dns", DnsRequest(ProbeAddress("10.43.0.10", 53, "dns"), "kubernetes.default")),
         ("control", ControlRequest()),
     ]
     probes = tuple(ConfiguredProbe(probe(kind), target) for kind, target in targets)
@@ -74,8 +74,6 @@ def test_inconsistent_probe_configuration_is_rejected() -> None:
         ConfiguredProbe(probe("tcp"), ControlRequest())
     with pytest.raises(ValueError, match="tunnel always accepts connections"):
         ConfiguredProbe(probe("tcp"), TcpRequest(ProbeAddress("", 0, "tunnel")))
-    with pytest.raises(ValueError, match="cannot carry UDP"):
-        ConfiguredProbe(probe("dns"), DnsRequest(ProbeAddress("", 0, "tunnel"), "a.example"))
     with pytest.raises(ValueError, match="at least"):
         ConfiguredProbe(Probe("p", "control", "", 0.0, 1.0, None), ControlRequest())
 

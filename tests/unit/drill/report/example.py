@@ -186,7 +186,7 @@ def passed() -> Verdict:
         PASSED,
         (),
         ("CloudNativePG is a stand-in here: its windows prove nothing of the real one",),
-        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, REVERTED, "the server is off, says its provider"),),
+        (FaultTimes("power-off", "k3s-w2", FAULT, 30.4, 31.2, REVERTED, "the provider reports the server as off"),),
         (
             Milestone(PROMOTED, "main-db-2", 47.9, 17.9),
             Milestone(RESCHEDULED, "docfast/web-6c5d9-tt7kd", 51.9, 21.9),

@@ -78,7 +78,7 @@ def test_xml_follows_schema_and_counts_agree(verdict: Verdict) -> None:
 
 def test_each_requirement_is_a_test_case() -> None:
     assert [case.name for case in _cases(history.render_junit([example.passed()]))] == [
-        "the drill as a whole",
+        "overall verdict",
         "page/docfast.example within 15 s",
         "sql-write/main-db within 40 s",
         "sql-write/main-db (session) within 40 s",
@@ -92,14 +92,14 @@ def test_each_requirement_is_a_test_case() -> None:
 
 def test_unmet_requirements_are_failures() -> None:
     exceeded, lost = history.render_junit([example.exceeded()]), history.render_junit([example.lost()])
-    assert _results(exceeded, Failure) == ["the drill as a whole", "page/docfast.example within 10 s"]
-    assert _results(lost, Failure) == ["the drill as a whole", "no acknowledged write lost"]
+    assert _results(exceeded, Failure) == ["overall verdict", "page/docfast.example within 10 s"]
+    assert _results(lost, Failure) == ["overall verdict", "no acknowledged write lost"]
     assert 'message="14.2 ± 0.1 s, exceeded by 4.2 s"' in exceeded
 
 
 def test_invalid_drill_is_an_error_with_skipped_cases() -> None:
     xml = history.render_junit([example.invalid()])
-    assert _results(xml, Error) == ["the drill as a whole"]
+    assert _results(xml, Error) == ["overall verdict"]
     assert len(_results(xml, Skipped)) == len(_cases(xml)) - 1
 
 
@@ -112,7 +112,7 @@ def test_failing_verdict_fails_even_without_requirements() -> None:
 
 def test_scenario_that_did_not_run_is_an_error() -> None:
     assert _results(history.render_junit([], [SkippedScenario("disk-full", "no verified backup")]), Error) == [
-        "the drill as a whole"
+        "overall verdict"
     ]
 
 

@@ -60,8 +60,8 @@ def test_session_and_new_connections_have_separate_strips() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 100), st.sampled_from(_KINDS), st.text(max_size=40)), max_size=40))
-def test_labels_do_not_overlap_or_leave_the_chart(seen: list[tuple[float, str, str]]) -> None:
-    events = [ClusterEvent(at, event_kind, subject) for at, event_kind, subject in seen]
+def test_labels_do_not_overlap_or_leave_the_chart(observed: list[tuple[float, str, str]]) -> None:
+    events = [ClusterEvent(at, event_kind, subject) for at, event_kind, subject in observed]
     markers = timeline.build_markers(events, lambda at: 262 + 6.5 * at)
     assert sorted(map(id, events)) == sorted(id(event) for mark in markers for event in mark.events)
     placed = timeline.place_markers(markers, 6, _CHAR_WIDTH, 262, 914)

@@ -117,7 +117,9 @@ def test_charts_have_accessible_titles() -> None:
         ids = {element.get("id") for element in chart.iter() if element.get("id")}
         assert set(str(chart.get("aria-labelledby")).split()) <= ids
         shapes = [
-            element for element in chart.iter("g") if str(element.get("class")).split()[0] in {"strip", "seen", "piece"}
+            element
+            for element in chart.iter("g")
+            if str(element.get("class")).split()[0] in {"strip", "event", "segment"}
         ]
         shapes += [element for element in chart.iter("rect") if element.get("class") == "outage"]
         assert shapes
@@ -161,7 +163,7 @@ def test_prediction_is_drawn_in_parts_unless_they_are_malformed() -> None:
         assert [
             part.ended for part in verdict_page.build_breakdowns(verdict, {example.PAGE.name: malformed})[0].predicted
         ] == [17.0]
-    assert 'class="piece part-2"' in verdict_page.render_verdict_page(
+    assert 'class="segment part-2"' in verdict_page.render_verdict_page(
         verdict, _entries_with_prediction({example.PAGE.name: prediction})
     )
 
@@ -183,7 +185,7 @@ for (const picture of document.querySelectorAll("svg")) {
   }
   // What is written over a strip or a bar could not be read.
   for (const bar of picture.querySelectorAll(".strip path, .within, .beyond, .dot circle"))
-    for (const text of texts) if (meet(box(text), box(bar)) && !bar.closest("g.piece"))
+    for (const text of texts) if (meet(box(text), box(bar)) && !bar.closest("g.segment"))
       if (bar.getBBox().width < 600) found.doubled.push(text.textContent + " / " + bar.getAttribute("class"));
 }
 for (const each of document.querySelectorAll("svg text, td, th, p, li, dd, dt, h1, h2")) {
