@@ -238,7 +238,8 @@ def _enable_keepalive(connection: socket.socket, timeout: float) -> None:
 class DnsProbeClient:
     """Client of ``dns`` probes: looks up one name on one server and expects at least one record.
 
-    It uses TCP, because an SSH tunnel cannot carry UDP. A server may close an idle connection at any time (RFC 7766, 6.2.3).
+    It uses TCP, because an SSH tunnel cannot carry UDP. A server may close an idle connection at any time
+    (RFC 7766, 6.2.3).
     """
 
     writes = False

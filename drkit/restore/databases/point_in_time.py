@@ -39,7 +39,7 @@ from drkit.restore.request import LATEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from typing import BinaryIO, cast
+    from typing import BinaryIO
 
     from drkit.common.source_details import SourceDetails
     from drkit.points.catalog import Catalog

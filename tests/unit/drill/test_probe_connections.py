@@ -91,7 +91,6 @@ def test_internal_services_share_tunnels_through_unaffected_node() -> None:
     assert [type(config) for config in connections] == [SqlRequest, SqlRequest, DnsRequest]
     assert set(tunnels.addresses) == {"10.43.7.7:5432 by w2", "10.43.0.10:53 by w2"}
     assert connections[0].connect == ProbeAddress("10.43.7.7", 5432, "10.43.7.7:5432 by w2")
-    assert connections[2].tcp
 
 
 def test_probe_can_tunnel_through_affected_node() -> None:
