@@ -10,7 +10,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from bench.meter import Measurement
     from bench.testbed import Testbed
     from drkit.cluster.manifests.apply_order import TypedObject
+    from drkit.common.source_details import SourceDetails
     from drkit.lab.control_plane import ControlPlane
 
 
@@ -57,7 +58,7 @@ class _ExportFiles:
         self.lines, self.fifth = directory / "lines", directory / "fifth.json"
         with _new_control_plane() as plane:
             ConfigMapGenerator(plane.access).fill(range(count))
-            details = export(plane.access, self.archive)
+            details = cast("SourceDetails", export(plane.access, self.archive))
         self.details.write_text(json.dumps(details), encoding="utf-8")
         with self.archive.open("rb") as archive:
             self._write(list(read_export.restorable_objects(read_export.read_raw_objects(archive.read, details))))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.manifests import read_export
@@ -13,6 +13,7 @@ from drkit.common.tar import read_tar
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.common.source_details import SourceDetails
 
 
 @dataclass(frozen=True)
@@ -20,7 +21,7 @@ class Exported:
     """The archive and descriptor details of an export."""
 
     archive: bytes
-    details: dict[str, Any]
+    details: SourceDetails
 
     @property
     def files(self) -> dict[str, bytes]:
@@ -50,4 +51,4 @@ def export(api: KubeApi) -> Exported:
         while block := os.read(stream.fileno(), 65536):
             out.write(block)
         stream.finish()
-        return Exported(out.getvalue(), stream.details())
+        return Exported(out.getvalue(), cast("SourceDetails", stream.details()))

@@ -115,7 +115,7 @@ def _snapshot_from_sources(point: Point, sources: list[SourceEntry], vaults: Map
         snapshot = replace(snapshot, topology=archive_reader.read_topology(vaults, stored["topology"]))
     if not snapshot.topology.get("hetzner"):
         snapshot = snapshot.with_unknown([PROVIDER, BALANCER], "the topology of this point has no provider data")
-    datastore = stored["datastore"].details.get("datastore", "") if "datastore" in stored else ""
+    datastore: object = stored["datastore"].details.get("datastore", "") if "datastore" in stored else ""
     snapshot = replace(snapshot, datastore=datastore if isinstance(datastore, str) else "")
     return snapshot if snapshot.datastore else snapshot.with_unknown([DATASTORE], reason)
 

@@ -85,9 +85,10 @@ def list_scenarios(
         )
         return
     rows = [
-        [entry.name, printable(scenario.title), *_verdict_cells(last.get(entry.name))] for entry, scenario in scenarios
+        [entry.name, _describe_last_run(last.get(entry.name)), printable(scenario.title)]
+        for entry, scenario in scenarios
     ]
-    print_table(["NAME", "TITLE", "LAST VERDICT", "WHEN"], rows)
+    print_table(["NAME", "LAST VERDICT", "TITLE"], rows)
     for entry, _ in scenarios:
         if entry.replaces:
             print(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
@@ -118,10 +119,12 @@ def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: PastRun | N
     }
 
 
-def _verdict_cells(last: PastRun | None) -> list[str]:
+def _describe_last_run(last: PastRun | None) -> str:
     from drkit.drill.verdict import outcome_label
 
-    return ["never run", ""] if last is None else [printable(outcome_label(last.outcome)), printable(last.started)]
+    if last is None:
+        return "never run"
+    return printable(f"{outcome_label(last.outcome)} {last.started.partition('T')[0]}")
 
 
 @handle_errors

@@ -393,9 +393,9 @@ def get_target(config: Config, to: str) -> Target:
         configured = ", ".join(config.clusters) or "none"
         raise ConfigurationError(
             f"clusters: there is no target {to} (configured: {configured})",
-            f"add it: clusters: {{{to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: …}}}}}}, for a"
-            f" cluster; or clusters: {{{to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}}},"
-            " for one database",
+            "add it under clusters, as a database or as a cluster:\n"
+            f"  {to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}\n"
+            f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}}}",
         )
     return target
 

@@ -278,21 +278,17 @@ def run(
 class TailReader:
     """Drains a child's stderr in a thread, so that the child never blocks, and keeps the last lines."""
 
-    def __init__(self, stream: IO[bytes], on_line: Callable[[str], None] | None = None) -> None:
+    def __init__(self, stream: IO[bytes]) -> None:
         self._lines: deque[str] = deque(maxlen=_BUFFERED_LINES)
         # Use a duplicate: closing a stream blocks while another thread reads from it.
         self._stream = os.fdopen(os.dup(stream.fileno()), "rb")
-        self._on_line = on_line
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
 
     def _read(self) -> None:
         with self._stream:
             for raw in self._stream:
-                line = raw.decode(errors="replace").rstrip("\n")
-                self._lines.append(line)
-                if self._on_line is not None:
-                    self._on_line(line)
+                self._lines.append(raw.decode(errors="replace").rstrip("\n"))
 
     def text(self, wait: float = 2.0) -> str:
         """Return the buffered lines, after waiting up to ``wait`` seconds for the end of the stream."""
@@ -303,22 +299,13 @@ class TailReader:
 class PipedProcess:
     """A program that reads an archive from stdin. ``name`` replaces ``argv[0]`` in error messages."""
 
-    def __init__(
-        self,
-        argv: Sequence[str],
-        env: Mapping[str, str],
-        descriptors: Sequence[int] = (),
-        *,
-        output: bool = False,
-        name: str = "",
-    ) -> None:
+    def __init__(self, argv: Sequence[str], env: Mapping[str, str], *, output: bool = False, name: str = "") -> None:
         self._program = name or Path(argv[0]).name
         self.child = spawn(
             argv,
             env=env,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE if output else subprocess.DEVNULL,
-            pass_fds=descriptors,
         )
         assert self.child.stdin is not None  # noqa: S101 - opened above
         assert self.child.stderr is not None  # noqa: S101 - spawn's default is a pipe

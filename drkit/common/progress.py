@@ -221,6 +221,19 @@ def make_reporter() -> TerminalReporter | PlainReporter | JsonReporter:
     return TerminalReporter() if sys.stderr.isatty() else PlainReporter()
 
 
+@contextmanager
+def _report_outcome(reporter: Reporter, name: str, task: _PlainTask | _Bar) -> Iterator[None]:
+    _logger.info("%s: started", name)
+    started = time.monotonic()
+    try:
+        yield
+    except BaseException:
+        reporter.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
+        raise
+    transferred = f", {format_size(task.done)}" if task.done else ""
+    reporter.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
+
+
 class _NullTask:
     def update(self, done: int, total: int | None = None) -> None:
         """Ignore the update."""
@@ -240,16 +253,9 @@ class PlainReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        _logger.info("%s: started", name)
-        started = time.monotonic()
         task = _PlainTask(self, name)
-        try:
+        with _report_outcome(self, name, task):
             yield task
-        except BaseException:
-            self.note(f"{name}: failed after {time.monotonic() - started:.1f} s")
-            raise
-        transferred = f", {format_size(task.done)}" if task.done else ""
-        self.note(f"{name}: done in {time.monotonic() - started:.1f} s{transferred}")
 
     def note(self, text: str) -> None:
         _write(None, self._lock, printable_lines(mask(text)))
@@ -273,7 +279,7 @@ class _PlainTask:
 
 
 class TerminalReporter:
-    """Reports progress as bars on a terminal."""
+    """Reports progress as bars on a terminal. A line replaces the bar when its task ends."""
 
     def __init__(self) -> None:
         self._progress: Progress | None = None
@@ -308,25 +314,19 @@ class TerminalReporter:
 
     @contextmanager
     def task(self, name: str) -> Iterator[Task]:
-        if self._progress is None:
+        progress = self._progress
+        if progress is None:
             yield _NullTask()
             return
         from rich.markup import escape  # noqa: PLC0415 - see __enter__
 
-        bar = self._progress.add_task(escape(mask(name)), total=None)
-        task = _Bar(self._progress, bar)
-        _logger.info("%s: started", name)
-        try:
-            with log_duration(_logger, name):
+        bar = progress.add_task(escape(mask(name)), total=None)
+        task = _Bar(progress, bar)
+        with _report_outcome(self, name, task):
+            try:
                 yield task
-        except BaseException:
-            self._progress.update(bar, description=f"[red]{escape(mask(name))} failed[/red]")
-            raise
-        if task.done:
-            self._progress.update(bar, total=task.done, completed=task.done)
-        else:
-            self._progress.update(bar, visible=False)
-            self.note(f"{name}: done")
+            finally:
+                progress.remove_task(bar)
 
     def note(self, text: str) -> None:
         self._print(text, "")
@@ -349,7 +349,8 @@ class _Bar:
 
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
-        self._progress.update(self._bar, completed=done, total=total)
+        with suppress(KeyError):  # a worker thread may report after its task has ended
+            self._progress.update(self._bar, completed=done, total=total)
 
 
 class _CallbackHandler(logging.Handler):

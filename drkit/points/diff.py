@@ -79,7 +79,8 @@ def _diff_source(old: SourceEntry, new: SourceEntry) -> list[PointDifference]:
 
 def _diff_files(old: SourceEntry, new: SourceEntry) -> list[PointDifference]:
     """Compare file lists. Contents may be secret, so only paths are reported."""
-    before, after = old.details.get("files", {}), new.details.get("files", {})
+    before: Any = old.details.get("files", {})
+    after: Any = new.details.get("files", {})
     if new.kind == "volumes":  # their fingerprint counts the files and does not list them
         return diff_mappings(new.name, "", {"files": before}, {"files": after})
     return [replace(change, before=None, after=None) for change in diff_mappings(new.name, "", before, after)]

@@ -183,7 +183,7 @@ def measure_content(source: SourceEntry) -> Counts:
     if source.kind == "command":
         return {details.get("unit", "rows"): details.get("counts", {}), "bytes": {"": source.size}}
     if source.kind == "volumes":
-        return {unit: {"": details.get(unit, 0)} for unit in ("files", "bytes")}
+        return {"files": {"": details.get("files") or 0}, "bytes": {"": details.get("bytes", 0)}}
     kinds = details.get("kinds", {})
     return {"objects": {name: kind["objects"] for name, kind in kinds.items() if name not in _TRANSIENT_OBJECTS}}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.restore.engine.step_graph import DatabaseDetails
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
+    from drkit.common.source_details import SourceDetails
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.connection import Dsn
     from drkit.restore.engine.step_graph import RestorePlan
@@ -63,7 +64,7 @@ def parse_cluster_name(text: str) -> PostgresCluster:
     return PostgresCluster(namespace, name)
 
 
-def planned_databases(context: RestoreContext, postgres: PostgresCluster) -> dict[str, Mapping[str, Any]]:
+def planned_databases(context: RestoreContext, postgres: PostgresCluster) -> dict[str, SourceDetails]:
     """Return the descriptor details of the databases that the plan restores into a cluster, by name."""
     loads = context.plan.details_of(f"{cluster_plan.POD_PREFIX}load", DatabaseDetails)
     return {load.database: context.sources[load.source].details for load in loads if load.cluster == str(postgres)}

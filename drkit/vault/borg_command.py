@@ -341,8 +341,11 @@ _RULES = (
 """The first matching rule wins."""
 
 
-def read_log(stderr: str) -> str:
-    """Return the messages in ``--log-json`` output. Other lines (argument errors, ssh) are kept."""
+def read_log(stderr: str, *, with_ids: bool = True) -> str:
+    """Return the messages in ``--log-json`` output. Other lines (argument errors, ssh) are kept.
+
+    Borg's message ids, such as ``LockTimeout``, identify an error but mean nothing to a user.
+    """
     lines: list[str] = []
     for line in stderr.splitlines():
         try:
@@ -351,7 +354,8 @@ def read_log(stderr: str) -> str:
             lines.append(line)
             continue
         if isinstance(record, dict) and str(record.get("type", "")).startswith("log_message"):
-            lines += [str(record.get("msgid") or ""), *str(record.get("message", "")).splitlines()]
+            message_id = record.get("msgid") if with_ids else None
+            lines += [str(message_id or ""), *str(record.get("message", "")).splitlines()]
     return "\n".join(line for line in lines if line)
 
 
@@ -380,7 +384,7 @@ def translate_error(
     ``local_disk_full`` is whether the local state directory has almost no free space.
     """
     log = read_log(stderr)
-    last_lines = summarize_log(log)
+    last_lines = summarize_log(read_log(stderr, with_ids=False))
     # A failed write() names no file. Borg calls an error local if it did not come from the server.
     is_local = local_disk_full or (url.startswith("ssh://") and "Local Exception" in log)
     if _LOCAL_DISK_FULL.search(log) or (is_local and _NO_SPACE.search(log)):

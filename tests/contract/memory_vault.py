@@ -7,7 +7,7 @@ import io
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.points.descriptor import OK, SourceEntry
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from drkit.backup.sources.source import Source
+    from drkit.common.source_details import SourceDetails
     from drkit.vault.vault import ArchiveInput, VaultReader
 
 
@@ -112,7 +113,7 @@ def store_source(vault: MemoryVault, source: Source) -> SourceEntry:
     vault.create()
     with source.open() as stream:
         result = vault.store("archive", stream, file_name=source.file_name)
-        details = stream.details()
+        details = cast("SourceDetails", stream.details())
     return SourceEntry(
         name=source.name,
         kind=source.kind,

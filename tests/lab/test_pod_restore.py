@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from drkit.common.errors import DrkitError
+    from drkit.common.source_details import SourceDetails
     from drkit.lab.postgres import LabPostgres
     from drkit.points.descriptor import SourceEntry
 
@@ -155,7 +156,7 @@ def test_non_empty_database_is_refused(local_pod: LocalPod, database: Callable[.
     ],
 )
 def test_preflight_refuses_an_unsuitable_server_or_dump_format(
-    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: dict[str, Any], message: str
+    local_pod: LocalPod, small_database: str, absent_database: Callable[..., str], changed: SourceDetails, message: str
 ) -> None:
     restore = prepare_restore(local_pod, small_database, absent_database())
     restore.entry = replace(restore.entry, details={**restore.entry.details, **changed})

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import psycopg
 import pytest
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.backup.wal_streams import WalStream
+    from drkit.common.source_details import SourceDetails
     from drkit.lab.postgres import LabPostgres
     from drkit.points.wal_archive import WalRecord
 
@@ -290,7 +291,7 @@ def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop
             recover(shop.archive, recovery_windows(shop.records())[0], at) as server,
             closing(PsycopgSession(server.scratch.dsn("shop").connect())) as session,
         ):
-            assert compare_with_dump(session, details) == expected
+            assert compare_with_dump(session, cast("SourceDetails", details)) == expected
 
 
 def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:

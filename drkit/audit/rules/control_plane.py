@@ -51,7 +51,7 @@ def _join_config(context: RuleInput) -> dict[str, str]:
     """Return the k3s configuration with which a new server joins the cluster."""
     for node in context.snapshot.objects("nodes"):
         for address in fields.items(node, "status", "addresses"):
-            if is_server(node) and _is_ready(node) and fields.text(address, "type") == "InternalIP":
+            if is_server(node) and fields.has_condition(node, "Ready") and fields.text(address, "type") == "InternalIP":
                 endpoint = join_host_port(fields.text(address, "address"), k3s.node_supervisor_port(node))
                 token = f"<content of {_server_directory(context, fields.name(node))}/token>"
                 return {"server": f"https://{endpoint}", "token": token}
@@ -68,13 +68,6 @@ def _defragment_command(context: RuleInput, node: str) -> str:
     return shell_command(
         *("etcdctl", "--endpoints", "https://127.0.0.1:2379", "--cacert", f"{tls}/server-ca.crt"),
         *("--cert", f"{tls}/client.crt", "--key", f"{tls}/client.key", "defrag"),
-    )
-
-
-def _is_ready(node: Object) -> bool:
-    return any(
-        fields.text(condition, "type") == "Ready" and fields.text(condition, "status") == "True"
-        for condition in fields.items(node, "status", "conditions")
     )
 
 
@@ -110,7 +103,7 @@ def _check_even_members(context: RuleInput) -> Iterator[Finding]:
 
 def _check_quorum_margin(context: RuleInput) -> Iterator[Finding]:
     members = _etcd_members(context)
-    down = [fields.name(node) for node in members if not _is_ready(node)]
+    down = [fields.name(node) for node in members if not fields.has_condition(node, "Ready")]
     majority = len(members) // 2 + 1
     if len(members) >= _MIN_HA_SERVERS and down and len(members) - len(down) <= majority:
         yield Finding(
@@ -126,7 +119,7 @@ def _check_quorum_margin(context: RuleInput) -> Iterator[Finding]:
 
 def _check_node_readiness(context: RuleInput) -> Iterator[Finding]:
     for node in context.snapshot.objects("nodes"):
-        if not _is_ready(node):
+        if not fields.has_condition(node, "Ready"):
             yield Finding(
                 f"Node {fields.name(node)}",
                 "not ready: its pods are unavailable or add load to the other nodes",

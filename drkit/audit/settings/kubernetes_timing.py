@@ -123,7 +123,6 @@ def _read_workload(snapshot: AuditSnapshot, kind: str, obj: Object, eviction: Ti
     origin = f"{kind} {fields.qualified_name(obj)}"
     pod = fields.mapping(obj, "spec", "template", "spec")
     pods = snapshot.select_pods(fields.namespace(obj), fields.mapping(obj, "spec", "selector"))
-    termination = fields.number(pod, "terminationGracePeriodSeconds")
     return WorkloadTiming(
         kind=kind,
         namespace=fields.namespace(obj),
@@ -131,7 +130,6 @@ def _read_workload(snapshot: AuditSnapshot, kind: str, obj: Object, eviction: Ti
         replicas=desired_replicas(kind, obj),
         nodes=pod_nodes(pods),
         eviction=read_eviction(pod, origin, eviction) if kind == "Deployment" else _never_replaced(kind),
-        termination=TimingValue(30, "Kubernetes' default") if termination is None else TimingValue(termination, origin),
         readiness=_read_probe(pod, "readinessProbe", origin),
         liveness=_read_probe(pod, "livenessProbe", origin),
         ingress=is_ingress(obj),

@@ -121,7 +121,6 @@ def _read_database(snapshot: AuditSnapshot, cluster: Object, *, leased: bool, st
         nodes=pod_nodes(pods),
         primary=next((fields.text(pod, "spec", "nodeName") for pod in pods if fields.name(pod) == primary), ""),
         failover_delay=_read_setting(fields.mapping(cluster, "spec"), "failoverDelay", 0, origin),
-        switchover_delay=_read_setting(fields.mapping(cluster, "spec"), "switchoverDelay", 3600, origin),
         status_timeout=_STATUS_TIMEOUT,
         lease=lease,
         lease_retry=retry,

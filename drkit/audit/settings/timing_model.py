@@ -26,7 +26,6 @@ OVERRIDE_KEYS: Final[Mapping[str, tuple[str, str]]] = {
     "operator.lease": ("OperatorTiming", "lease"),
     "operator.retry": ("OperatorTiming", "retry"),
     "cnpg.failover-delay": ("DatabaseTiming", "failover_delay"),
-    "cnpg.switchover-delay": ("DatabaseTiming", "switchover_delay"),
     "cnpg.lease": ("DatabaseTiming", "lease"),
     "pooler.connect-timeout": ("PoolerTiming", "connect_timeout"),
     "pooler.login-retry": ("PoolerTiming", "login_retry"),
@@ -105,7 +104,6 @@ class WorkloadTiming:
     Attributes:
         nodes: the node of each pod.
         eviction: how long pods stay on a lost node; infinite if they are never replaced.
-        termination: the termination grace period.
         ingress: whether the workload is an ingress controller.
         database_services: ``namespace/name`` of the PostgreSQL services that its configuration refers to.
     """
@@ -116,7 +114,6 @@ class WorkloadTiming:
     replicas: int
     nodes: tuple[str, ...]
     eviction: TimingValue
-    termination: TimingValue
     readiness: KubeletProbeTiming | None = None
     liveness: KubeletProbeTiming | None = None
     ingress: bool = False
@@ -172,7 +169,6 @@ class DatabaseTiming:
         nodes: the node of each instance.
         primary: the primary's node; empty if unknown.
         failover_delay: how long a primary may be unhealthy before it is replaced.
-        switchover_delay: the time allowed for a graceful shutdown of the primary.
         status_timeout: how long the operator waits for an instance's status.
         lease: how long the primary's lease delays a promotion; None without a lease.
         lease_retry: the interval between attempts to acquire the lease.
@@ -185,7 +181,6 @@ class DatabaseTiming:
     nodes: tuple[str, ...]
     primary: str
     failover_delay: TimingValue
-    switchover_delay: TimingValue
     status_timeout: TimingValue
     lease: TimingValue | None = None
     lease_retry: TimingValue | None = None

@@ -72,8 +72,8 @@ def create_or_clone(
 ) -> dict[str, Any]:
     """Create the Cluster as ``create_cluster`` does, but from recovered files if there are any."""
     roles = context.plan.details_of(f"{cluster_plan.POD_PREFIX}{database_plan.ROLES}", RolesDetails)
-    details = next((context.sources[step.source].details for step in roles if step.cluster == str(cluster)), {})
-    if (physical := details.get("physical")) is None:
+    entry = next((context.sources[step.source] for step in roles if step.cluster == str(cluster)), None)
+    if entry is None or (physical := entry.details.get("physical")) is None:
         return {"primary": cnpg_recreate.create_cluster(api, cluster, call.restore, replacement).pod}
     path = CLUSTERS.object_path(cluster.namespace, cluster.name)
     replacement = replacement or cnpg_recreate.read_replacement(api, cluster, call.restore)

@@ -98,7 +98,7 @@ class Source:
         try:
             if number <= self.failures:
                 raise SourceFailed("not now")
-            with MemoryStream(f"{self.name} {number}".encode(), {"reading": number}) as stream:
+            with MemoryStream(f"{self.name} {number}".encode(), {"revision": number}) as stream:
                 yield stream
         finally:
             with self.lock:
@@ -196,7 +196,7 @@ def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults) ->
     assert [item.max_open for item in sources] == [1] * 8
     assert [item.reads for item in sources] == [2] * 8
     for source in sources:
-        readings = {entry.vault: entry.details["reading"] for entry in sealed.sources if entry.name == source.name}
+        readings = {entry.vault: entry.details["revision"] for entry in sealed.sources if entry.name == source.name}
         assert readings.keys() == set(BOTH)
         assert sorted(readings.values()) == [1, 2]
     (point,) = vaults.points().points
@@ -232,7 +232,7 @@ def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
     outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute(BackupRequest(sources=[first, second]))
     assert outcome.complete
     assert (first.reads, second.reads, second.open_now) == (1, 2, 0)
-    assert [entry.details["reading"] for entry in outcome.descriptor.sources] == [1, 2]
+    assert [entry.details["revision"] for entry in outcome.descriptor.sources] == [1, 2]
 
 
 def test_point_is_complete_if_a_read_fails_for_only_one_vault(vaults: Vaults) -> None:

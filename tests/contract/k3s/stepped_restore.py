@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from drkit.backup.sources.source import Source
     from drkit.cluster.kube.api import KubeClient
     from drkit.cluster.nodes.node import Node as Host
+    from drkit.common.source_details import SourceDetails
     from drkit.vault.vault import Vault
     from tests.contract.k3s.nodes import Node
 
@@ -114,7 +115,7 @@ class DirectoryVault:
                 digest.update(block)
                 size += len(block)
             stream.finish()
-            details = stream.details()
+            details = cast("SourceDetails", stream.details())
         return SourceEntry(
             name=source.name,
             kind=source.kind,

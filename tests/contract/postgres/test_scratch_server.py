@@ -69,8 +69,8 @@ def test_database_gets_the_original_locale_or_falls_back_to_c(scratch: ScratchSe
     original = {"collate": "C.UTF-8", "ctype": "C.UTF-8", "provider": "libc", "locale": None}
     with scratch.dsn("postgres").connect() as server:
         assert create_scratch_database(server, "there", {"encoding": "UTF8", "properties": original}) == ""
-        unknown = {"encoding": "UTF8", "properties": {**original, "collate": "xx_XX.utf8", "ctype": "xx_XX.utf8"}}
-        assert "xx_XX" in create_scratch_database(server, "unknown", unknown)
+        missing = {**original, "collate": "xx_XX.utf8", "ctype": "xx_XX.utf8"}
+        assert "xx_XX" in create_scratch_database(server, "unknown", {"encoding": "UTF8", "properties": missing})
         rows = server.execute("select datname, datcollate from pg_database where datname in ('there', 'unknown')")
         assert dict(rows.fetchall()) == {"there": "C.UTF-8", "unknown": "C"}
 

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
+    from drkit.common.source_details import SourceDetails
+
 
 PLAN = RestorePlan("new", (Step("first", "wait", ""), Step("last", "wait", "")), (), mode="etcd")
 WEB = "cannot pull the image web:2 for shop/web-1, shop/web-2: ImagePullBackOff: not found\N{REPLACEMENT CHARACTER}"
@@ -120,7 +122,7 @@ def test_external_etcd_is_restored_from_the_extracted_file_at_the_new_endpoint(t
     old, new = DirectoryNode(tmp_path / "s1", config), DirectoryNode(tmp_path / "new", config)
     vaults = {"cluster": MemoryVault("cluster")}
     files = store_source(vaults["cluster"], ServerFilesSource(old))
-    details = {"datastore": "external-etcd", "bootstrap": [bootstrap_key_for("of-the-cluster")]}
+    details: SourceDetails = {"datastore": "external-etcd", "bootstrap": [bootstrap_key_for("of-the-cluster")]}
     datastore = replace(files, name="datastore", kind="datastore", file="datastore", details=details)
     node = NodeDetails(name="s1", role="server", node="s1", source=files.name)
     steps = (Step("files s1", "files", "", (), node), Step("datastore s1", "datastore", "", (), node))

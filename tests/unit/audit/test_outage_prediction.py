@@ -65,7 +65,7 @@ def test_settings_record_their_origin() -> None:
     assert (web.targets, web.interval.value, web.timeout.value, web.retries.value) == (("k3s-w1", "k3s-w2"), 15, 10, 3)
     assert web.interval.origin == "health check of k3s-lb, port 443"
     database, pooler = settings.databases[0], settings.poolers[0]
-    assert (database.primary, database.synchronous, database.switchover_delay.value) == ("k3s-w2", "preferred", 3600)
+    assert (database.primary, database.synchronous) == ("k3s-w2", "preferred")
     assert (pooler.login_retry.value, pooler.login_retry.origin) == (15, "PgBouncer's default of server_login_retry")
     assert settings.dns_ttl is not None
     assert (settings.dns_ttl.value, settings.dns_ttl.origin) == (300, "A record docfast.example")

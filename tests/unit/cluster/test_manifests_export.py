@@ -6,7 +6,7 @@ import io
 import json
 import os
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 import yaml
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cluster.kube.api import Object
+    from drkit.common.source_details import SourceDetails
     from tests.manifest_export import Exported
 
 
@@ -327,7 +328,7 @@ def _packed(files: dict[str, bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("details", [{}, {"format": 2}, {"format": 1}, {"format": 1, "kinds": {"a": {}}}])
-def test_unknown_details_format_is_rejected(details: dict[str, Any]) -> None:
+def test_unknown_details_format_is_rejected(details: SourceDetails) -> None:
     with pytest.raises(VerificationFailed):
         list(read_export.read_raw_objects(io.BytesIO(_packed({})).read, details))
 

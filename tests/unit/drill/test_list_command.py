@@ -50,7 +50,14 @@ def test_last_verdict_is_shown() -> None:
     write_durably(history.drills_dir() / f"{run}.verdict.json", json.dumps(document))
     assert _scenarios_by_name()["worker-down"]["last_verdict"] == "exceeded"
     (line,) = (line for line in _run_list().splitlines() if line.startswith("worker-down "))
-    assert line.split()[-2:] == ["exceeded", "2026-11-22T02:45:00.000Z"]
+    assert line.split()[1:3] == ["exceeded", "2026-11-22"]
+
+
+def test_narrow_terminal_keeps_the_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    lines = _run_list().splitlines()
+    assert lines[0].split() == ["NAME", "LAST", "VERDICT", "TITLE"]
+    assert max(map(len, lines)) <= 80
 
 
 def test_custom_scenarios_override_shipped_ones(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import copy
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import given
@@ -26,6 +26,9 @@ from drkit.restore.databases.cnpg_spec import (
     build_replacement,
     find_incompatibilities,
 )
+
+if TYPE_CHECKING:
+    from drkit.common.source_details import SourceDetails
 
 Object = dict[str, Any]
 
@@ -123,7 +126,7 @@ def test_recovery_and_replica_settings_are_dropped(method: str) -> None:
 
 
 def test_encoding_and_locale_come_from_the_descriptor() -> None:
-    details = {
+    details: SourceDetails = {
         "encoding": "UTF8",
         "properties": {"collate": "de_DE.utf8", "ctype": "de_DE.utf8", "provider": "icu", "locale": "de"},
     }
@@ -233,7 +236,7 @@ def test_volume_size_is_parsed_as_a_kubernetes_quantity(size: str, expected: int
 
 
 def test_newer_dump_and_too_small_volume_are_reported() -> None:
-    details = {"versions": {"postgresql": "18.1"}, "disk_bytes": 20 * 1024**3}
+    details: SourceDetails = {"versions": {"postgresql": "18.1"}, "disk_bytes": 20 * 1024**3}
     messages = find_incompatibilities(cluster(), {"shop": details, "small": {"versions": {"postgresql": "17.2"}}})
     assert messages == [
         "it runs PostgreSQL 17, the dump of shop is from 18",

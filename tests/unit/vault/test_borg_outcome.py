@@ -67,6 +67,11 @@ def test_full_disk_takes_precedence_over_exit_status() -> None:
     assert type(translate_error("databases", "url", 99, "No space left on device")) is errors.VaultFull
 
 
+def test_error_shows_the_message_without_its_id() -> None:
+    record = {"type": "log_message", "msgid": "PassphraseWrong", "message": "passphrase supplied is incorrect."}
+    assert translate_error("databases", "url", 52, json.dumps(record)).message.splitlines()[1:] == [record["message"]]
+
+
 def test_warnings_count_as_success() -> None:
     assert [status for status in range(-20, 256) if succeeded(status)] == [0, *range(100, 128)]
 
