@@ -44,7 +44,7 @@ def take_screenshot(page: Path, height: int) -> None:
         argv = ["chromium", "--headless", "--disable-gpu", "--disable-background-networking", "--hide-scrollbars"]
         argv += ["--no-sandbox"] if os.geteuid() == 0 else []
         argv += [f"--user-data-dir={profile}", f"--window-size=1160,{height}", f"--screenshot={IMAGES / page.stem}.png"]
-        subprocess.run([*argv, page.resolve().as_uri()], check=True, capture_output=True)
+        subprocess.run([*argv, page.resolve(strict=True).as_uri()], check=True, capture_output=True)
 
 
 def main() -> None:
