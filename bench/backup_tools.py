@@ -15,6 +15,7 @@ from drkit.common import process
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import DrkitError
 from drkit.points.archive_names import slug
+from drkit.vault.borg import default_encryption
 
 if TYPE_CHECKING:
     from bench.meter import Measurement, Pipeline
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 BORGMATIC_VERSION = "2.1.10"
 ROOT = Path(__file__).parent.parent
 _VENV = ROOT / "build" / "bench-venv"
-_ENCRYPTION = "repokey-blake2"
 _DEADLINE = 600.0
 _MIN_SIZE_RATIO = 0.98
 """The fraction of its expected size at which an archived dump counts as complete."""
@@ -142,7 +142,7 @@ class Borgmatic:
 
     def reset(self) -> float:
         self.testbed.reset_tool(self._directory)
-        program = self.program("repo-create", "--encryption", _ENCRYPTION)
+        program = self.program("repo-create", "--encryption", default_encryption())
         return self.testbed.meter.run([(program,)], self.testbed.directory).seconds
 
     def program(self, *arguments: str) -> Program:
@@ -208,7 +208,7 @@ class ShellPipeline:
 
     def reset(self) -> float:
         self.testbed.reset_tool(self._directory)
-        argv = [borg(), "init", "--encryption", _ENCRYPTION, self.testbed.box.url(self._directory)]
+        argv = [borg(), "init", "--encryption", default_encryption(), self.testbed.box.url(self._directory)]
         program = Program(argv, _borg_environment(self.testbed, self._directory))
         return self.testbed.meter.run([(program,)], self.testbed.directory).seconds
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import queue
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 
 _BLOCK = 256 * 1024
+_READ_AHEAD_BLOCKS = 64
 _PIPE_BYTES = 1024 * 1024
 """The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
@@ -57,6 +59,48 @@ class PipeReader:
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end."""
         return os.read(self._descriptor, min(size, _BLOCK))
+
+
+class ReadAhead:
+    """Reads a pipe in a thread, up to 16 MiB ahead of the caller, who must ``close`` it.
+
+    Borg writes up to 8 MiB at once and then decrypts the next chunk. With only a pipe between them, Borg and its
+    consumer would take turns instead of working at the same time.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        widen_pipe(descriptor)
+        self._blocks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._free_slots = threading.Semaphore(_READ_AHEAD_BLOCKS)
+        self._closed = False
+        self._block, self._offset = b"", 0
+        threading.Thread(target=self._fill, args=[os.dup(descriptor)], name="read ahead", daemon=True).start()
+
+    def _fill(self, descriptor: int) -> None:
+        try:
+            while self._free_slots.acquire() and not self._closed and (block := os.read(descriptor, _BLOCK)):
+                self._blocks.put(block)
+        finally:
+            os.close(descriptor)
+            self._blocks.put(b"")
+
+    def read(self, size: int, *, timeout: float) -> bytes:
+        """Return up to ``size`` bytes, or none at the end. Raise ``TimeoutError`` after ``timeout`` seconds."""
+        if self._offset >= len(self._block):
+            try:
+                self._block, self._offset = self._blocks.get(timeout=timeout), 0
+            except queue.Empty as error:
+                raise TimeoutError from error
+            self._free_slots.release()
+            if not self._block:
+                self._blocks.put(b"")  # for the next call
+        self._offset += size
+        return self._block[self._offset - size : self._offset]
+
+    def close(self) -> None:
+        """Stop reading. The thread ends with the writer's next output, or with its exit."""
+        self._closed = True
+        self._free_slots.release()
 
 
 class FilteredStream:

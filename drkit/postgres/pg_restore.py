@@ -117,7 +117,14 @@ class LocalPgRestore:
                 argv.append(f"/proc/self/fd/{file.fileno()}")
                 blocks, descriptors = (), (*descriptors, file.fileno())
             pool = stack.enter_context(ThreadPoolExecutor(1))
-            child = process.spawn(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=descriptors)
+            child = process.spawn(
+                argv,
+                env=env,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                pass_fds=descriptors,
+                large_buffers=True,
+            )
             stack.callback(process.stop, child)
             assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
             errors = pool.submit(_read_errors, os.dup(child.stderr.fileno()), child.terminate)

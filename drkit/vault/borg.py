@@ -6,19 +6,18 @@ import copy
 import json
 import logging
 import os
-import select
 import shutil
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
-from drkit.common.streams import widen_pipe
+from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command, gate
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
@@ -40,7 +39,6 @@ _log = logging.getLogger(__name__)
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
 _LONG_SECONDS = 24 * 3600.0
-_BLOCK = 1024 * 1024
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
 _FREE_SPACE_DIVISOR = 50
@@ -63,6 +61,15 @@ def find_borg() -> str:
             "borg is not installed", "install borgbackup 1.4 (it comes with drkit's own dependencies)"
         )
     return path
+
+
+def default_encryption() -> str:
+    """Return the encryption mode of repositories that this machine creates."""
+    try:
+        cpuinfo = Path("/proc/cpuinfo").read_text(encoding="ascii", errors="replace")
+    except OSError:  # hidden by systemd's ProcSubset=pid
+        cpuinfo = ""
+    return borg_command.fastest_encryption(cpuinfo)
 
 
 class RepositoryInfo(NamedTuple):
@@ -119,7 +126,7 @@ class BorgVault:
     def create(self) -> bool:
         """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
         try:
-            self._call(borg_command.create_repository(self.repository))
+            self._call(borg_command.create_repository(self.repository, default_encryption()))
         except errors.RepositoryExists:
             return False
         if not self.repository.url.startswith("ssh://"):
@@ -215,8 +222,10 @@ class BorgVault:
     @contextmanager
     def open(self, name: str) -> Iterator[VaultReader]:
         borg, stderr = self._start(borg_command.extract(self.repository, name))
+        assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
         try:
-            yield _Extraction(self, borg, stderr)
+            with closing(ReadAhead(borg.stdout.fileno())) as output:
+                yield _Extraction(self, borg, output, stderr)
         finally:
             process.stop(borg)
 
@@ -350,19 +359,19 @@ class BorgVault:
 class _Extraction:
     """The output of ``borg extract``. EOF is reported only after a successful exit."""
 
-    def __init__(self, vault: BorgVault, borg: subprocess.Popen[bytes], stderr: process.TailReader) -> None:
-        assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        self._vault, self._borg, self._stderr = vault, borg, stderr
-        self._stdout: IO[bytes] = borg.stdout
+    def __init__(
+        self, vault: BorgVault, borg: subprocess.Popen[bytes], output: ReadAhead, stderr: process.TailReader
+    ) -> None:
+        self._vault, self._borg, self._output, self._stderr = vault, borg, output, stderr
         self._timeout = vault.repository.lock_wait + STALL_SECONDS  # Borg waits for the lock before any output
-        widen_pipe(self._stdout.fileno())
 
     def read(self, size: int) -> bytes:
-        ready, _, _ = select.select([self._stdout], [], [], self._timeout)
-        if not ready:
-            raise errors.VaultConnectionLost(f"vault {self._vault.name}: no data received for {self._timeout:.0f} s")
+        try:
+            block = self._output.read(size, timeout=self._timeout)
+        except TimeoutError as error:
+            message = f"vault {self._vault.name}: no data received for {self._timeout:.0f} s"
+            raise errors.VaultConnectionLost(message) from error
         self._timeout = STALL_SECONDS
-        block = os.read(self._stdout.fileno(), min(size, _BLOCK))
         if not block:
             self._borg.wait(_SHORT_SECONDS)
             if not borg_command.succeeded(self._borg.returncode):

@@ -34,6 +34,8 @@ GENERIC_ERROR_STATUS = 2
 DAMAGE_HINT = "keep a copy of the vault, then: drkit runbook verification-failed"
 
 
+_SHA256_FLAGS = frozenset({"sha_ni", "sha2"})
+"""The names on x86 and Arm."""
 _LOCAL_DISK_FULL = re.compile(r"(No space left on device|Errno 28\]?)[^\n]*'[^'\n]*/drkit/borg/")
 """A failed write to Borg's local cache, which does not mean that the vault is full."""
 _NO_SPACE = re.compile(r"^(?!Remote:).*(No space left on device|Errno 28|Disk quota exceeded)", re.MULTILINE)
@@ -81,9 +83,17 @@ def _common_options(repository: Repository) -> list[str]:
     return common
 
 
-def create_repository(repository: Repository) -> list[str]:
-    """Build ``borg init``, with BLAKE2b and a passphrase-protected key in the repository."""
-    options = ["--encryption", "repokey-blake2", "--make-parent-dirs"]
+def fastest_encryption(cpuinfo: str) -> str:
+    """Return the faster of Borg's two equally strong modes for the processor that ``/proc/cpuinfo`` describes.
+
+    Borg hashes all data twice. SHA-256 beats BLAKE2b only with instructions made for it (``borg help init``).
+    """
+    return "repokey-blake2" if _SHA256_FLAGS.isdisjoint(cpuinfo.split()) else "repokey"
+
+
+def create_repository(repository: Repository, encryption: str) -> list[str]:
+    """Build ``borg init``. The key is stored in the repository, protected by the passphrase."""
+    options = ["--encryption", encryption, "--make-parent-dirs"]
     return ["init", *_common_options(repository), *options, repository.location]
 
 
@@ -206,6 +216,9 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
         "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "no",
         # `drkit check` runs Borg's self-test; before each of a dozen calls it would cost a second of every backup.
         "BORG_SELFTEST": "disabled",
+        # By default, glibc returns each chunk's memory to the kernel; the page faults cost a fifth of Borg's time.
+        "MALLOC_MMAP_THRESHOLD_": str(16 * 1024**2),
+        "MALLOC_TRIM_THRESHOLD_": str(64 * 1024**2),
     }
 
 

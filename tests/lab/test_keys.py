@@ -18,6 +18,7 @@ import pytest
 
 from drkit.common.config.loader import load_config
 from drkit.points.signing import existing_signer, load_verifier
+from drkit.vault.borg import default_encryption
 from tests.lab.processes import command_line, descendants, environment
 from tests.lab.run_key_rotation import kill_rotation_at
 from tests.lab.site import BORG, DRKIT, PASSPHRASE, Site
@@ -110,7 +111,7 @@ def test_bundle_is_verified_with_its_own_keys_only(owner: Owner, small_database:
     (owner.site.path / "passphrase").write_text("another\n")
     (owner.site.path / "signing.key").unlink()
     output = owner.check(bundle)
-    assert "opened by the bundle's passphrase and key (repokey-blake2)" in output
+    assert f"opened by the bundle's passphrase and key ({default_encryption()})" in output
     assert re.search(r"descriptor is intact and signed \(\d{8}T", output), output
     unrelated_key = owner.identity.with_name("stranger")
     unrelated_key.write_text(f"{pyrage.x25519.Identity.generate()}\n")

@@ -22,7 +22,7 @@ NAME = "docfast.20260301T120000Z-abc123.point"
 
 def test_every_command_has_the_common_options_and_repository() -> None:
     for argv in (
-        borg_command.create_repository(REPOSITORY),
+        borg_command.create_repository(REPOSITORY, "repokey"),
         borg_command.list_archives(REPOSITORY),
         borg_command.list_comments(REPOSITORY, "*"),
         borg_command.extract(REPOSITORY, NAME),
@@ -33,6 +33,19 @@ def test_every_command_has_the_common_options_and_repository() -> None:
     ):
         assert {"--log-json", "--lock-wait", "60", "--remote-path", "borg-1.4"} <= set(argv)
         assert any(word.startswith(REPOSITORY.url) for word in argv)
+
+
+@pytest.mark.parametrize(
+    ("cpuinfo", "mode"),
+    [
+        ("flags\t\t: fpu aes avx2 sha_ni vaes\n", "repokey"),
+        ("Features\t: fp asimd aes pmull sha1 sha2 crc32\n", "repokey"),
+        ("flags\t\t: fpu aes avx2 avx512f\n", "repokey-blake2"),
+        ("", "repokey-blake2"),
+    ],
+)
+def test_sha256_is_used_only_with_processor_support(cpuinfo: str, mode: str) -> None:
+    assert borg_command.fastest_encryption(cpuinfo) == mode
 
 
 def test_braces_are_escaped() -> None:
