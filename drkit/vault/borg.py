@@ -368,9 +368,9 @@ class _Extraction:
     def read(self, size: int) -> bytes:
         try:
             block = self._output.read(size, timeout=self._timeout)
-        except TimeoutError as error:
+        except TimeoutError as timeout:
             message = f"vault {self._vault.name}: no data received for {self._timeout:.0f} s"
-            raise errors.VaultConnectionLost(message) from error
+            raise errors.VaultConnectionLost(message) from timeout
         self._timeout = STALL_SECONDS
         if not block:
             self._borg.wait(_SHORT_SECONDS)
