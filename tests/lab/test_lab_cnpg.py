@@ -240,6 +240,25 @@ def test_deleted_primary_fails_over_and_rejoins_as_a_replica(cnpg_lab: Lab) -> N
     until(lambda: is_replica_in_sync(cnpg_lab, "pair", NAMESPACE), 60, 0.5)
 
 
+def test_primary_holds_the_lease_of_its_cluster(cnpg_lab: Lab) -> None:
+    """Since 1.30. A restore may delete the Lease, because the operator creates it again."""
+    if get_object(cnpg_lab, "deployment", releases.STAND_IN_DEPLOYMENT, "cnpg-system") is None:
+        crd = kubectl(cnpg_lab, "get", "crd", CLUSTERS, "-o", "json")
+        if "primaryLease" not in crd.out:
+            pytest.skip("this operator is older than 1.30")
+
+    def held_lease() -> dict[str, Any] | None:
+        lease = get_object(cnpg_lab, "lease", "pair", NAMESPACE) or {}
+        primary = cluster_status(cnpg_lab, "pair", NAMESPACE)["currentPrimary"]
+        return lease if lease.get("spec", {}).get("holderIdentity") == primary else None
+
+    until(lambda: held_lease() is not None, 60, 0.5)
+    kubectl(cnpg_lab, "delete", "lease", "pair", "-n", NAMESPACE)
+    until(lambda: held_lease() is not None, 60, 0.5)
+    (owner,) = (held_lease() or {})["metadata"]["ownerReferences"]
+    assert (owner["kind"], owner["name"], owner["controller"]) == ("Cluster", "pair", True)
+
+
 def test_recreated_cluster_is_empty_and_keeps_the_app_password(cnpg_lab: Lab, image: str) -> None:
     kubectl(cnpg_lab, "delete", CLUSTERS, "-n", NAMESPACE, "pair")
     until(lambda: not list_objects(cnpg_lab, "pods", NAMESPACE, SELECTOR), 120, 0.5)

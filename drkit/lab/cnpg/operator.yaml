@@ -30,7 +30,7 @@ rules:
     verbs: [create, get, list, patch, update, watch]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [create, get, update]
+    verbs: [create, get, patch, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

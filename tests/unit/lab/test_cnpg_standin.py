@@ -15,6 +15,7 @@ from drkit.lab.cnpg.standin.next_actions import (
     build_status,
     plan_actions,
 )
+from tests.kubernetes_schemas import violations
 
 OPERATOR = "lab/cnpg-stand-in:1"
 IMAGE = "lab/postgresql:17-x"
@@ -180,3 +181,19 @@ def test_pooler_is_integrated_only_if_its_secret_is_missing_or_the_clusters() ->
     assert pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": [reference]}})
     for references in ([], [{**reference, "controller": False}], [{**reference, "name": "other"}]):
         assert not pooler.is_integrated("main-db", poolers, {"metadata": {"ownerReferences": references}})
+
+
+def test_primary_lease_follows_patronis_lock() -> None:
+    """As in CloudNativePG 1.30: named after the Cluster, owned by it, held by the primary's pod, empty if released."""
+    lock = {"leader": "main-db-2", "renewTime": "2026-03-01T12:00:00+01:00", "ttl": "20", "transitions": "1"}
+    held = cluster_objects.build_primary_lease(cluster(), lock)
+    released = cluster_objects.build_primary_lease(cluster(), {})
+    assert violations(held) == violations(released) == []
+    assert (held["metadata"]["name"], held["metadata"]["ownerReferences"]) == ("main-db", [owner_reference(cluster())])
+    assert held["spec"] == {
+        "holderIdentity": "main-db-2",
+        "leaseDurationSeconds": 20,
+        "leaseTransitions": 1,
+        "renewTime": "2026-03-01T11:00:00.000000Z",
+    }
+    assert released["spec"]["holderIdentity"] == ""

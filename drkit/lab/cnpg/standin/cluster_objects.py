@@ -6,6 +6,7 @@ import base64
 import json
 import subprocess
 import tempfile
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,8 @@ from .cluster_spec import (
     DATA,
     INSTANCE_LABEL,
     INSTANCE_ROLE_LABEL,
+    LEADER_ANNOTATION,
+    LEASE_SECONDS,
     POD_ROLE_LABEL,
     PORT,
     PRIMARY,
@@ -130,6 +133,22 @@ def _service(spec: ClusterSpec, suffix: str, role: str | None) -> Object:
             "ports": [{"name": "postgres", "port": PORT, "targetPort": PORT, "protocol": "TCP"}],
         },
     }
+
+
+def build_primary_lease(spec: ClusterSpec, lock: Mapping[str, str]) -> Object:
+    """Return the Lease that the primary holds since CloudNativePG 1.30 (internal/controller/primary_lease.go).
+
+    Here Patroni's own lock decides who is promoted, and the Lease shows it. ``lock`` holds that lock's annotations.
+    """
+    lease: Object = {
+        "holderIdentity": lock.get(LEADER_ANNOTATION, ""),
+        "leaseDurationSeconds": LEASE_SECONDS,
+        "leaseTransitions": int(lock.get("transitions", 0)),
+    }
+    for key in lock.keys() & {"acquireTime", "renewTime"}:
+        lease[key] = f"{datetime.fromisoformat(lock[key]).astimezone(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+    metadata = owned_metadata(spec, spec.name)
+    return {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": lease}
 
 
 def build_login_secret(spec: ClusterSpec, name: str, user: str, database: str, password: str) -> Object:

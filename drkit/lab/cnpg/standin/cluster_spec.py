@@ -46,6 +46,9 @@ DATA = "/var/lib/postgresql/data/pgdata"
 PORT = 5432
 REST_PORT = 8008
 
+LEADER_ANNOTATION = "leader"
+"""Names the lease holder on Patroni's ConfigMap ``<cluster>-leader``."""
+
 LEASE_SECONDS = 20
 """Patroni's minimum. Failover takes this long plus a loop or two; the real operator measured 19 to 29 s."""
 

@@ -15,6 +15,7 @@ from .cluster_spec import (
     API_VERSION,
     CLUSTER_LABEL,
     INSTANCE_ROLE_LABEL,
+    LEADER_ANNOTATION,
     OLD_ROLE_LABEL,
     POD_ROLE_LABEL,
     POOLER_USER,
@@ -23,7 +24,7 @@ from .cluster_spec import (
     owner_reference,
     parse_cluster,
 )
-from .next_actions import LEADER_ANNOTATION, ObservedInstances, is_terminating
+from .next_actions import ObservedInstances, is_terminating
 from .operator_client import LeaderElection, OperatorApiError, OperatorClient
 
 if TYPE_CHECKING:
@@ -77,7 +78,9 @@ class Reconciler:
         self._create_missing_secrets(spec, existing, integrated=integrated)
         self._apply(cluster_objects.build_shared_objects(spec))
         previous_status = cluster.get("status", {})
-        state = self._observe(spec, previous_status)
+        leader = self._kube.get(f"/api/v1/namespaces/{spec.namespace}/configmaps/{spec.name}-leader") or {}
+        lock = leader.get("metadata", {}).get("annotations", {})
+        state = self._observe(spec, previous_status, lock.get(LEADER_ANNOTATION))
         self._apply_actions(spec, state)
         status = next_actions.build_status(spec, state, previous_status)
         status["poolerIntegrations"] = {"pgBouncerIntegration": {"secrets": [spec.pooler_secret] if integrated else []}}
@@ -88,6 +91,9 @@ class Reconciler:
             self._log_if_changed(
                 f"{spec.name} status", f"{spec.name}: {status['phase']}; primary {primary}, {ready} ready"
             )
+        # Last, because the API server refuses this while an earlier cluster's Lease awaits the garbage collector.
+        lease = f"/apis/coordination.k8s.io/v1/namespaces/{spec.namespace}/leases/{spec.name}"
+        self._apply({lease: cluster_objects.build_primary_lease(spec, lock)})
 
     def _reconcile_pooler(self, resource: Object) -> None:
         spec = resource["spec"]
@@ -149,15 +155,14 @@ class Reconciler:
                 self._kube.apply(path, body)
                 self._applied[path] = (digest, now)
 
-    def _observe(self, spec: ClusterSpec, previous_status: Object) -> ObservedInstances:
+    def _observe(self, spec: ClusterSpec, previous_status: Object, leader: str | None) -> ObservedInstances:
         pods = {pod["metadata"]["name"]: pod for pod in self._list(spec, "pods", f",{POD_ROLE_LABEL}%3Dinstance")}
         claims = {claim["metadata"]["name"]: claim for claim in self._list(spec, "persistentvolumeclaims")}
-        leader = self._kube.get(f"/api/v1/namespaces/{spec.namespace}/configmaps/{spec.name}-leader") or {}
         numbers = [spec.instance_number(name) for name in (*claims, *pods)]
         return ObservedInstances(
             pods=pods,
             claims=claims,
-            leader=leader.get("metadata", {}).get("annotations", {}).get(LEADER_ANNOTATION),
+            leader=leader,
             last_number=max([previous_status.get("latestGeneratedNode", 0), *numbers]),
         )
 

@@ -13,9 +13,6 @@ if TYPE_CHECKING:
     from .cluster_spec import ClusterSpec, Object
 
 
-LEADER_ANNOTATION = "leader"
-"""Names the lease holder on Patroni's ConfigMap ``<cluster>-leader``."""
-
 HEALTHY = "Cluster in healthy state"
 SETTING_UP = "Setting up primary"
 FAILING_OVER = "Failing over"
