@@ -46,6 +46,7 @@ COLLECTIONS = {
     "ssh_keys": "ssh_key",
     "zones": "zone",
     "volumes": "volume",
+    "certificates": "certificate",
     "storage_boxes": "storage_box",
 }
 """The singular name of each collection."""

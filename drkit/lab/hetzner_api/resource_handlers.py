@@ -341,6 +341,8 @@ def _parse_target(project: SimulatedProject, balancer: Document, body: Mapping[s
         server = project.get_resource("servers", int(body["server"]["id"]))
         if private and not networks & {attachment["network"] for attachment in server["private_net"]}:
             raise ErrorResponse(422, "resolve_cloud_private_targets_error", "the server is not in the same network")
+        if server["location"]["network_zone"] != balancer["location"]["network_zone"]:
+            raise ErrorResponse(422, "unsupported_error", "cross network zone is not supported")
         address = {} if private else _public_target(server, body["server"].get("ip", ""))
         target: Document = {"type": "server", "server": {"id": server["id"], **address}, "use_private_ip": private}
     elif body["type"] == "label_selector":

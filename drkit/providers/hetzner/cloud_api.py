@@ -34,10 +34,13 @@ SOLD_OUT = frozenset({"resource_unavailable", "placement_error"})
 """Error codes for a server type that is currently out of stock in a location."""
 LIMIT_EXCEEDED = "resource_limit_exceeded"
 _TRANSIENT_CODES = frozenset(
-    {"locked", "conflict", "rate_limit_exceeded", "timeout", "unavailable", "server_error", "bad_gateway"}
+    {
+        *("locked", "conflict", "rate_limit_exceeded", "timeout"),
+        *("unavailable", "robot_unavailable", "server_error", "bad_gateway"),
+    }
 )
-_SERVER_ERROR = 500
-"""Statuses from here on are transient server errors, which carry no API error code."""
+_TRANSIENT_STATUSES = frozenset({408, 429, *range(500, 600)})
+"""For responses without an API error code, such as those of a proxy."""
 
 _CREATED_BY_ACTIONS = frozenset({"servers", "load_balancers", "firewalls"})
 _PER_PAGE = 50
@@ -52,6 +55,8 @@ _HINTS = {
     "forbidden": "creating servers needs a token with read and write permission",
     "maintenance": "Hetzner is doing maintenance: see status.hetzner.com, and continue later with --resume",
     "protected": "the resource is protected: if the change is intended, disable the protection in the project",
+    "resource_locked": "Hetzner has locked the resource: contact its support",
+    "deprecated_api_endpoint": "Hetzner has removed this part of its API: upgrade drkit",
     LIMIT_EXCEEDED: "ask Hetzner for a higher limit (console: Limits), or delete unused resources; then --resume",
 }
 
@@ -262,7 +267,7 @@ class HetznerApi:
 
 
 def _is_transient(code: int | str) -> bool:
-    return code >= _SERVER_ERROR if isinstance(code, int) else code in _TRANSIENT_CODES
+    return code in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES
 
 
 def _convert_api_error(error: hcloud.APIException, request: str) -> ProviderFailed:

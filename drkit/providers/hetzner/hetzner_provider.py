@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
 from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers
@@ -200,9 +201,12 @@ def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str,
 
     Raises:
         ConfigurationError: neither the server type nor an alternative can be ordered.
-        PreflightFailed: the image or the load balancer type cannot be ordered.
+        PreflightFailed: the image cannot be ordered, or the load balancer cannot serve the new servers.
     """
-    checks = (_check_servers, _check_balancer_type, _check_internet_access, _check_ssh_access, _check_vswitches)
+    checks = (
+        *(_check_servers, _check_balancer_type, _check_balancer),
+        *(_check_internet_access, _check_ssh_access, _check_node_access, _check_vswitches),
+    )
     return tuple(dict.fromkeys(warning for check in checks for warning in check(api, desired)))
 
 
@@ -256,6 +260,31 @@ def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator
         )
 
 
+def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Find what Hetzner would refuse only at the cutover."""
+    spec = desired.balancer
+    if spec is None:
+        return
+    existing = api.find_by_name(load_balancer.BALANCERS, spec.name)
+    if existing is not None:
+        zone = existing["location"]["network_zone"]
+        zones = {location.name: location.network_zone for location in api.client.locations.get_all()}
+        for server in desired.servers:
+            if server.name in spec.targets and zones.get(server.location, zone) != zone:
+                raise PreflightFailed(
+                    f"load balancer {spec.name} is in the network zone {zone} and cannot reach {server.location}",
+                    "choose a location of that zone, or rename the load balancer so that the restore creates a new one",
+                )
+    required = {key for service in spec.services for key in fields.items(service, "http", "certificates")}
+    for certificate in sorted(required):
+        if api.get(f"/certificates/{certificate}", "certificate") is not None:
+            continue
+        problem = f"load balancer {spec.name} cannot be recreated: the project has no certificate {certificate}"
+        if existing is None:
+            raise PreflightFailed(problem, "create it with its services in the Hetzner Console, then try again")
+        yield problem
+
+
 def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
     private = [server.node_name for server in desired.servers if not server.public_ipv4]
     if not private:
@@ -273,8 +302,7 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
 
 
 def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
-    existing = map(parse_firewall, api.list_all("firewalls"))
-    rules = {firewall.name: firewall.rules for firewall in (*desired.firewalls, *existing)}
+    rules = _firewall_rules(api, desired)
     for server in desired.servers:
         port = server.ssh_port or SSH_PORT
         if server.firewalls and not any(_allows_port(rule, port) for name in server.firewalls for rule in rules[name]):
@@ -282,6 +310,33 @@ def _check_ssh_access(api: HetznerApi, desired: DesiredResources) -> Iterator[st
                 f"firewall {', '.join(server.firewalls)} blocks SSH port {port} of new servers:"
                 " open it, or set the target's ssh.port to an open port"
             )
+
+
+def _check_node_access(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
+    """Warn about rules that admit the old nodes by address. Firewalls do not filter a private network."""
+    if desired.network is not None:
+        return
+    keep_addresses = {server.node_name for server in desired.servers if server.primary_addresses}
+    old = {
+        address for server in desired.old_servers if server.name not in keep_addresses for address in server.addresses
+    }
+    rules = _firewall_rules(api, desired)
+    for name in sorted({name for server in desired.servers for name in server.firewalls}):
+        ports = [
+            f"{rule.port or 'any'}/{rule.protocol}"
+            for rule in rules[name]
+            if old & {source.partition("/")[0] for source in rule.source_ips} and "0.0.0.0/0" not in rule.source_ips
+        ]
+        if ports:
+            yield (
+                f"firewall {name} admits the old nodes by address ({', '.join(ports)}):"
+                " add the new servers' addresses once they exist, or their nodes cannot join"
+            )
+
+
+def _firewall_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
+    existing = map(parse_firewall, api.list_all("firewalls"))
+    return {firewall.name: firewall.rules for firewall in (*desired.firewalls, *existing)}
 
 
 def _allows_port(rule: FirewallRule, port: int) -> bool:

@@ -132,8 +132,11 @@ def assignee(resource: Mapping[str, Any], kind: str = "server") -> int | None:
 
 
 def resource_addresses(resource: Any) -> set[str]:
-    """Return the public and private addresses of a server or load balancer."""
-    public = [fields.text(resource, "public_net", family, "ip") for family in ("ipv4", "ipv6")]
+    """Return the public and private addresses of a server or load balancer.
+
+    The API gives a server's IPv6 network. Hetzner's images configure its first address.
+    """
+    public = [fields.text(resource, "public_net", family, "ip").replace("::/64", "::1") for family in ("ipv4", "ipv6")]
     private = [fields.text(attachment, "ip") for attachment in fields.items(resource, "private_net")]
     return {*public, *private} - {""}
 

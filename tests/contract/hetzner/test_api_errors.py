@@ -46,6 +46,8 @@ def test_transient_errors_are_retried(
         RequestFault("/ssh_keys", "POST", status=500, code=""),
         RequestFault("/server_types", "GET", disconnect=True),
         RequestFault("/servers", "POST", status=429, code="rate_limit_exceeded"),
+        RequestFault("/locations", "GET", status=429, code=""),
+        RequestFault("/load_balancers/.*/add_target", "POST", status=503, code="robot_unavailable"),
     ]
     run_restore_steps(provider, desired)
     assert not [fault for fault in api.project.injected.faults if fault.times]

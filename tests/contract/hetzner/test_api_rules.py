@@ -12,11 +12,13 @@ from drkit.lab.hetzner_api.error_responses import RequestFault
 from drkit.lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
 from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network
 from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.teardown import reap_restores
 from tests.contract.hetzner.restore_steps import run_restore_steps
 from tests.contract.hetzner.test_rehearsal import CONFIG
 from tests.old_cluster import (
+    NODES,
     RESTORE,
     WORKERS,
     RecordingReporter,
@@ -245,3 +247,70 @@ def test_volumes_without_the_field_server(api: HetznerStandIn, provider: Hetzner
     provider.destroy(RESTORE)
     assert volume["server"] == old
     assert find_resource(api, "volumes", "salvaged")["labels"] == {}
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_load_balancer_in_another_network_zone(api: HetznerStandIn, provider: HetznerProvider, *, lost: bool) -> None:
+    """Hetzner would refuse the targets only at the cutover. A lost load balancer is recreated near the servers."""
+    document = create_old_cluster(api)
+    document["hetzner"]["networks"] = []
+    desired = requested_resources(document, location="ash", server_type="cpx21")
+    if lost:
+        delete_resources(api, "load_balancers")
+        provider.check(desired)
+    else:
+        with pytest.raises(PreflightFailed, match="k3s-lb is in the network zone eu-central"):
+            provider.check(desired)
+
+
+def test_certificate_of_a_lost_load_balancer(api: HetznerStandIn, provider: HetznerProvider) -> None:
+    """A missing certificate is reported before the first server is ordered, and not only at the cutover."""
+    document = create_old_cluster(api)
+    certificate = api.project.add(
+        "certificates",
+        {"name": "shop"},
+        certificate=None,
+        not_valid_before=None,
+        not_valid_after=None,
+        domain_names=["docfast.dev"],
+        fingerprint=None,
+        used_by=[],
+    )
+    del certificate["protection"]
+    document["hetzner"]["load_balancers"][0]["services"][1].update(
+        protocol="https", http={"certificates": [certificate["id"]]}
+    )
+    desired = requested_resources(document)
+    delete_resources(api, "load_balancers")
+    provider.check(desired)
+    api.project.resources["certificates"].clear()
+    with pytest.raises(PreflightFailed, match=f"certificate {certificate['id']}"):
+        provider.check(desired)
+
+
+def nodes_on_public_addresses(api: HetznerStandIn, family: str) -> dict[str, str]:
+    """Return the address of each node in a cluster without a private network."""
+    return {name: find_resource(api, "servers", name)["public_net"][family]["ip"].replace("/64", "1") for name in NODES}
+
+
+@pytest.mark.parametrize(("open_to_all", "warned"), [(False, True), (True, False)])
+def test_firewall_that_admits_nodes_by_address(
+    api: HetznerStandIn, provider: HetznerProvider, *, open_to_all: bool, warned: bool
+) -> None:
+    """Without a private network, such a firewall keeps the new nodes from joining each other."""
+    document = create_old_cluster(api)
+    addresses = nodes_on_public_addresses(api, "ipv4")
+    document["hetzner"]["networks"] = []
+    document["nodes"] = [{"name": name, "addresses": [{"address": address}]} for name, address in addresses.items()]
+    rules = find_resource(api, "firewalls", "k3s-fw")["rules"]
+    sources = [f"{address}/32" for address in addresses.values()] + ["0.0.0.0/0"] * open_to_all
+    rules.append({**rules[0], "port": "6443", "source_ips": sources})
+    assert any("k3s-fw" in note and "6443" in note for note in provider.check(requested_resources(document))) == warned
+
+
+def test_servers_are_found_by_their_ipv6_addresses(api: HetznerStandIn) -> None:
+    """The API lists a server's /64 network, whereas nodes and DNS records have an address in it."""
+    create_old_cluster(api)
+    addresses = nodes_on_public_addresses(api, "ipv6").values()
+    selected = select_cluster_resources(read_project(api.token, api.endpoint), NODES, addresses)
+    assert tuple(server["name"] for server in selected["servers"]) == NODES
