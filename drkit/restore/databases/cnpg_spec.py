@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
+APPLIED_AFTER_LOAD: Final = frozenset(
+    ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
+)
+"""The group and kind of objects on which the operator acts as soon as the new, empty Cluster runs."""
 _BARMAN_PLUGIN: Final = "barman-cloud.cloudnative-pg.io"
 _BLOCKING_ANNOTATIONS: Final = {
     "cnpg.io/hibernation": "hibernation is turned off",

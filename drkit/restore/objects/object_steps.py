@@ -23,7 +23,7 @@ from drkit.providers import naming
 from drkit.restore.blocked_data import REFUSED_OBJECTS, create_or_omit_cluster, refusal_lookup
 from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.databases.cnpg_clone import create_or_clone
-from drkit.restore.databases.cnpg_spec import build_replacement
+from drkit.restore.databases.cnpg_spec import APPLIED_AFTER_LOAD, build_replacement
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
 from drkit.restore.engine.step_graph import DumpDetails, PendingDataDetails, PostgresDetails
@@ -267,7 +267,7 @@ class ObjectSteps:
         return {**counts, "cluster_managed": len(result.skipped), **_record_refusals(refused)}
 
     def _apply_remaining(self, api: KubeApi, call: StepCall) -> Mapping[ObjectEntry, str]:
-        """Apply the limits, and retry refused objects now that operators and aggregated APIs run."""
+        """Apply the deferred objects, and retry refused objects now that operators and aggregated APIs run."""
         objects, refusal = self._backup.load(), refusal_lookup(call)
         refused = {entry: reason for entry in objects.entries if (reason := refusal(entry.selector))}
         withheld = {entry: reason for entry, reason in refused.items() if self._would_start_empty(api, entry)}
@@ -276,6 +276,7 @@ class ObjectSteps:
             for entry in objects.entries
             if entry.phase is ApplyPhase.LIMITS or (entry in refused and entry not in withheld)
         ]
+        entries += [entry for entry in objects.entries if (entry.kind.group, entry.kind.kind) in APPLIED_AFTER_LOAD]
         if not entries:
             return withheld
         _, failed = _try_apply(api, replace(objects, entries=entries), self._admission_filter(call), in_use=True)
@@ -412,13 +413,14 @@ class ObjectSteps:
 
 
 class SuspendTransform:
-    """A transform that suspends the given workloads and defers CloudNativePG's Clusters and Poolers."""
+    """A transform that suspends the given workloads and defers CloudNativePG's objects."""
 
     def __init__(self, suspended: frozenset[ObjectIdentity], admit: Transform) -> None:
         self._suspended, self._admit = suspended, admit
 
     def __call__(self, obj: Object) -> Object | None:
-        admitted = None if is_cnpg_cluster_or_pooler(obj) else self._admit(obj)
+        group_kind = fields.text(obj, "apiVersion").partition("/")[0], fields.text(obj, "kind")
+        admitted = None if is_cnpg_cluster_or_pooler(obj) or group_kind in APPLIED_AFTER_LOAD else self._admit(obj)
         if admitted is None:
             return None
         return suspend(admitted) if object_identity(obj) in self._suspended else admitted

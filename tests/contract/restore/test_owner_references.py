@@ -207,3 +207,17 @@ def test_records_of_an_operators_work_are_left_to_the_operator(site: ClusterSite
     with restoring(site) as work:
         work.run("apply")
     assert [len(site.api.objects.get(kind.path, [])) for kind in (BACKUPS, SECRETS, CERTIFICATES)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("name", ["Database", "Publication", "Subscription", "ScheduledBackup"])
+def test_objects_that_act_on_databases_are_applied_after_the_load(site: ClusterSite, name: str) -> None:
+    """CloudNativePG would create schemas and publications that collide with the dump's, or back up empty databases."""
+    kind = resource(f"{name.lower()}s", name, "postgresql.cnpg.io")
+    site.api.resources.append(kind)
+    add(site.api, kind, "shop")
+    with restoring(site) as work:
+        work.run("apply")
+        assert not site.api.objects.get(kind.path)
+        assert work.run("objects")["equal"]
+        assert metadata_of(site.api, kind)["name"] == "shop"
+        assert work.journal.texts("warning") == []
