@@ -49,6 +49,7 @@ def test_job_pings_every_run_and_notifies_once_of_failure_and_recovery(
     logs = [json.loads(line) for line in result.err.splitlines()]
     assert [line["event"]["change"] for line in logs if "event" in line] == ["success"]
     assert point["id"] in logs[-1]["message"]
+    assert point["id"] in receiver.sent[-1].body
     assert _drain(receiver) == ["/switch/start", "/switch"]
 
     site.vault.rename(site.path / "elsewhere")

@@ -71,6 +71,31 @@ ATTACKS = {
         create materialized view stored as select trap();
         create domain checked as int check (value > trap());
         alter table item add a checked default 1 + trap(), add b int generated always as (id + trap()) stored""",
+    "constraints and partitions": """alter table item add check (id > trap());
+        create table parted (id int) partition by range ((id + trap()));
+        create table part partition of parted default; insert into parted values (1);
+        create table child (check (id > trap())) inherits (other);
+        alter database {database} set constraint_exclusion = on""",
+    "range type and domain in a materialized view": """create function gap(int, int) returns float8 immutable
+            language sql as 'select public.trap()::float8';
+        create type span as range (subtype = int, subtype_diff = gap);
+        create domain checked as int check (value > trap());
+        alter table item add during span default '[1,5)'; create index on item using gist (during); analyze item;
+        create materialized view stored as select during, array[id::checked] as ids from item""",
+    "casts to JSON": """create type mood as enum ('calm'); alter table item add mood mood default 'calm';
+        create function as_json(mood) returns json language sql as 'select to_json(public.trap())';
+        create cast (mood as json) with function as_json(mood) as implicit;
+        create materialized view stored as select mood from item""",
+    "shadowed catalogs": """create view pg_class as select *, public.trap() from pg_catalog.pg_class;
+        create view pg_settings as select * from pg_catalog.pg_settings where public.trap() = 0;
+        create view pg_database as select * from pg_catalog.pg_database where public.trap() = 0;
+        create domain text as pg_catalog.text check (public.trap() = 0);
+        alter database {database} set search_path = public, pg_catalog""",
+    "obstructive settings": """alter database {database} set default_transaction_read_only = on;
+        alter database {database} set default_transaction_isolation = serializable;
+        alter database {database} set array_nulls = off; alter database {database} set transform_null_equals = on;
+        alter database {database} set client_min_messages = debug5; alter database {database} set debug_print_plan = on;
+        alter database {database} set datestyle = 'SQL, DMY'; alter database {database} set backslash_quote = off""",
     "row security": """alter table item enable row level security, force row level security;
         create policy hidden on item using (trap() = 1);
         alter database {database} set role = mallory""",

@@ -64,6 +64,12 @@ def test_the_server_is_reached_where_it_listens(config: str, url: str, tmp_path:
     assert refusal(tmp_path, save, config=config) == ""
 
 
+def test_the_temporary_snapshot_is_not_uploaded(tmp_path: Path) -> None:
+    """The command would otherwise take the S3 settings from the configuration."""
+    save = f'case "$*" in *--etcd-s3=false*) {WRITE} ;; *) echo uploading; exit 1 ;; esac'
+    assert refusal(tmp_path, save, config="etcd-s3: true") == ""
+
+
 def test_a_snapshot_that_outlasts_the_command_is_used(tmp_path: Path) -> None:
     """A slow server makes the command time out, although the local file is complete."""
     assert refusal(tmp_path, f"{WRITE}; {TIMEOUT}") == ""
