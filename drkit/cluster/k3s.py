@@ -33,6 +33,8 @@ API_PORT = 6443
 CLIENT_PORT = 6444
 """The default ``lb-server-port``: the loopback port of an agent's proxy to the API server."""
 SERVER_UNIT, AGENT_UNIT = "k3s", "k3s-agent"
+PACKAGED_CHART = r"static/charts/(traefik|traefik-crd|gateway-api-crd)-v?\d"
+"""A regular expression for the charts that k3s ships. It also serves the user's charts from ``server/static``."""
 
 
 def unit_paths(name: str) -> tuple[str, ...]:
@@ -147,8 +149,8 @@ class K3sService:
     environment: dict[str, str] = field(repr=False)
     argv: list[str] = field(repr=False)
     environment_files: tuple[str, ...] = ()
-    programs: tuple[str, ...] = ()
-    """The programs of all ``Exec…`` lines whose failure is not ignored."""
+    directives: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    """The key and value of every line."""
 
 
 def parse_service(files: Mapping[str, bytes], unit: str) -> K3sService:
@@ -159,16 +161,16 @@ def parse_service(files: Mapping[str, bytes], unit: str) -> K3sService:
     """
     environment: dict[str, str] = {}
     argv: list[str] = []
-    environment_files, programs = environment_paths(unit), tuple[str, ...]()
+    environment_files, directives = environment_paths(unit), tuple[tuple[str, str], ...]()
     for path, text in _matching_files(files, unit_paths(unit)):
         fragment = _parse_unit(path, text)
         environment |= fragment.environment
         argv = fragment.argv or argv
         environment_files += tuple(name.replace("%N", unit) for name in fragment.environment_files)
-        programs += fragment.programs
+        directives += fragment.directives
     for _, text in _matching_files(files, environment_files):
         environment |= _parse_environment(text.decode(errors="replace"))
-    return K3sService(environment, argv, environment_files, programs)
+    return K3sService(environment, argv, environment_files, directives)
 
 
 def _matching_files(files: Mapping[str, bytes], patterns: tuple[str, ...]) -> Iterator[tuple[str, bytes]]:
@@ -195,8 +197,8 @@ def _parse_unit(path: str, text: bytes) -> K3sService:
         except ValueError as error:
             raise SourceFailed(f"{path}: {key} cannot be split into words: {error}") from error
     environment_files = re.findall(r"(?m)^\s*EnvironmentFile=-?(/\S+)", joined)
-    programs = re.findall(r"(?m)^\s*Exec\w+=[+!]*(/\S+)", joined)
-    return K3sService(environment, argv, tuple(environment_files), tuple(programs))
+    directives = re.findall(r"(?m)^\s*(\w+)=[ \t]*(.*)", joined)
+    return K3sService(environment, argv, tuple(environment_files), tuple(directives))
 
 
 def _parse_environment(text: str) -> dict[str, str]:

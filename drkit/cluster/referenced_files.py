@@ -12,6 +12,7 @@ import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl
 
 from ruamel.yaml import YAML
 
@@ -22,7 +23,9 @@ if TYPE_CHECKING:
 
 
 # Names of settings are compared in lower case and without separators: resolv-conf, resolvConf and K3S_RESOLV_CONF.
-_FILE = re.compile(r"(file|conf|config|ca|cert|certificate|authority|(client|cert)key|registry|spec|binaryname)$")
+_FILE = re.compile(
+    r"(file|conf|config|ca|cert|certificate|authority|bundle|credentials|(client|cert|ssl)key|registry|spec|binaryname)$"
+)
 _DIRECTORY = re.compile(r"(configdir|configpath|podmanifestpath|staticpodpath|providerbindir|sslcertdir)$")
 _OPTIONAL = re.compile(r"(path|imports|client)$")
 _NESTED_CONFIG = re.compile(r"(config|configfile|configdir|configpath|registry|imports|^path)$")
@@ -30,23 +33,26 @@ _OUTPUT = re.compile(r"(log|logfile|logpath|lockfile|writekubeconfig|restorepath
 _SECRET = re.compile(r"(token|password|secret|secretkey|accesskey)$")
 
 _SYSTEM_PATH = re.compile(
-    r"/(dev|proc|sys|run/(systemd|resolvconf|NetworkManager|k3s))/|/etc/resolv\.conf$|.*\.sock$"
+    r"/(dev|proc|sys|run/(systemd|resolvconf|NetworkManager|k3s))/|/etc/resolv\.conf$|/.*\.sock$"
     r"|/etc/(ssl|pki/tls)/(certs(/ca-(certificates|bundle)\.crt)?|ca-bundle\.pem)$|/etc/rancher/k3s/k3s\.yaml$"
 )
 _GENERATED = re.compile(
     r"server/((node-|agent-)?token$|db/|cred/(passwd|.*\.kubeconfig)$"
     r"|tls/(etcd/|(client|server|serving|request-header)-|service\.))"
+    rf"|server/{k3s.PACKAGED_CHART}"
     r"|agent/((client|server|serving)-|[^/]*\.kubeconfig$|etc/kubelet\.conf\.d/(00-k3s-defaults|[12]0-cli-config))"
 )
 """Below the data directory: k3s writes these itself, and refuses to start with stale copies of some."""
 _PACKAGED = ("/bin/", "/sbin/", "/usr/bin/", "/usr/sbin/", "/usr/lib/", "/usr/libexec/")
+_COMMAND_ARGUMENT = "argument"
+_INTERPRETED_SCRIPT = re.compile(r"(?:/\S*/)?(?:env\s+)?(?:(?:ba|da)?sh|python3?|perl)(?:\s+-[^c\s]+)*\s+(/\S+)")
 _ASSIGNMENT = re.compile(r"""(?<![\w-])([\w-]+)["']?[ \t]*[:=][ \t]*(\[[^]{]*]|"[^"\n]*"|'[^'\n]*'|[^\s,{}[]+)""")
 """A key and its value in YAML, JSON or TOML. containerd's files are Go templates, which no parser accepts."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class FileReference:
-    """A path that a setting names. ``required`` means that the setting cannot work without a file there."""
+    """A path, systemd unit or endpoint that a setting names. ``required`` means that k3s cannot work without it."""
 
     setting: str
     path: str
@@ -54,8 +60,8 @@ class FileReference:
 
     @property
     def patterns(self) -> tuple[str, ...]:
-        """The shell patterns of its files; none for a program that belongs to a package of the operating system."""
-        if self.path.startswith(_PACKAGED):
+        """The shell patterns of its files; none for a service, or a program of an operating system's package."""
+        if self.path.startswith(_PACKAGED) or not self.path.startswith("/"):
             return ()
         if _DIRECTORY.search(_normalize(self.setting)):
             return (self.path, f"{self.path}/*", f"{self.path}/*/*")
@@ -65,6 +71,11 @@ class FileReference:
     def is_resolver(self) -> bool:
         """Whether the file lists the name servers for pods."""
         return _normalize(self.setting).endswith("resolvconf")
+
+    @property
+    def is_host_specific(self) -> bool:
+        """Whether a file that the new server already has at this path is more likely to work than the old one."""
+        return self.is_resolver or self.setting == _COMMAND_ARGUMENT
 
 
 @dataclass(frozen=True)
@@ -90,7 +101,14 @@ def find_referenced_files(files: Mapping[str, bytes], unit: str) -> ReferencedFi
         relative = path.removeprefix(f"{settings.data_directory}/")
         return path in generated or bool(_SYSTEM_PATH.match(path) or _GENERATED.match(relative))
 
-    pending = [*_default_references(settings), *_references_in_options(options), *_references_in_service(service)]
+    # A server changes into its own directory (pkg/server/server.go, setupDataDirAndChdir).
+    working_directory = "/" if k3s.parse_service(files, k3s.AGENT_UNIT).argv else settings.server_directory
+    pending = [
+        *_default_references(settings),
+        *_references_in_options(options, working_directory),
+        *_external_runtimes(options),
+        *_references_in_service(service),
+    ]
     references: list[FileReference] = []
     present: set[str] = set()
     while pending:
@@ -111,13 +129,13 @@ def find_referenced_files(files: Mapping[str, bytes], unit: str) -> ReferencedFi
 def missing_file_warning(node: str, path: str) -> str:
     """Return the warning about a referenced file that is missing from a recovery point."""
     return (
-        f"{node}: a setting names {path}, which is in no recovery point (not found, over 4 MiB, or part of a system"
-        " package): provide it on the new server or in its image"
+        f"{node}: a setting names {path}, which is in no recovery point (not found, over 4 MiB, a service, or part of a"
+        " system package): provide it on the new server or in its image"
     )
 
 
 def _normalize(setting: str) -> str:
-    return re.sub(r"[-_]", "", setting).lower()
+    return re.sub(r"[-_+]", "", setting).lower()
 
 
 def _matching_paths(paths: Iterable[str], patterns: tuple[str, ...]) -> list[str]:
@@ -134,6 +152,8 @@ def _default_references(settings: k3s.K3sSettings) -> list[FileReference]:
         ("config-dir", f"{etc}/containerd/*.d"),
         ("image-credential-provider-config", "/var/lib/rancher/credentialprovider/config.yaml"),
         ("image-credential-provider-bin-dir", "/var/lib/rancher/credentialprovider/bin"),
+        *(("static", f"{settings.server_directory}/static{depth}") for depth in ("/*", "/*/*")),
+        *(("seccomp", f"/var/lib/kubelet/seccomp{depth}") for depth in ("/*", "/*/*")),
     )
     return [FileReference(setting=setting, path=path) for setting, path in defaults]
 
@@ -158,18 +178,33 @@ def _effective_options(files: Mapping[str, bytes], config: str, service: k3s.K3s
     return options | flags
 
 
-def _references_in_options(options: Mapping[str, list[str]]) -> Iterator[FileReference]:
+def _references_in_options(options: Mapping[str, list[str]], working_directory: str) -> Iterator[FileReference]:
     for key, values in options.items():
         for value in values:
             if key.endswith("-arg"):
                 name, _, argument = value.lstrip("-").partition("=")
-                yield from _references_in_value(name, argument)
+                is_relative = _FILE.search(_normalize(name)) and re.fullmatch(r"[\w./-]+\.[a-z]+", argument)
+                path = posixpath.join(working_directory, argument) if is_relative else argument
+                yield from _references_in_value(name, path)
             elif key != "config":
                 yield from _references_in_value(key, value)
 
 
+def _external_runtimes(options: Mapping[str, list[str]]) -> Iterator[FileReference]:
+    if any(value.lower() != "false" for value in options.get("docker", ())):
+        yield FileReference(setting="docker", path="docker.service", required=True)
+    for setting in ("container-runtime-endpoint", "image-service-endpoint"):
+        for value in options.get(setting, ()):
+            if (socket := value.removeprefix("unix://")).startswith("/") and not socket.startswith("/run/k3s/"):
+                yield FileReference(setting=setting, path=f"unix://{socket}", required=True)
+
+
 def _references_in_value(setting: str, value: str) -> Iterator[FileReference]:
     name = _normalize(setting)
+    if name.endswith("datastoreendpoint"):
+        for parameter, path in parse_qsl(value.rpartition("?")[2]):
+            if _FILE.search(parameter):
+                yield from _references_in_value(parameter, path)
     if not value.startswith("/") or _OUTPUT.search(name) or _SECRET.search(name):
         return
     for path in re.split(r"[,:]", value):
@@ -181,12 +216,32 @@ def _references_in_value(setting: str, value: str) -> Iterator[FileReference]:
 
 def _references_in_service(service: k3s.K3sService) -> Iterator[FileReference]:
     for name, value in service.environment.items():
-        if name != "K3S_CONFIG_FILE" and (_FILE.search(_normalize(name)) or _DIRECTORY.search(_normalize(name))):
+        names_files = _FILE.search(_normalize(name)) or _DIRECTORY.search(_normalize(name))
+        if (names_files and name != "K3S_CONFIG_FILE") or name == "K3S_DATASTORE_ENDPOINT":
             yield from _references_in_value(name, value)
-    for path in service.programs:
+    for key, value in service.directives:
+        if key.startswith("Exec"):
+            yield from _references_in_command(key, value)
+        elif key == "LoadCredential" and (path := value.partition(":")[2].strip()).startswith("/"):
+            yield FileReference(setting=key, path=path, required=True)
+        elif key in {"Requires", "Requisite", "BindsTo"}:
+            units = (unit for unit in value.split() if not unit.endswith(".target") and not unit.startswith("systemd-"))
+            yield from (FileReference(setting=key, path=unit, required=True) for unit in units)
+
+
+def _references_in_command(key: str, line: str) -> Iterator[FileReference]:
+    """Yield the program of an ``Exec…`` line, the script that it interprets, and the other paths on the line."""
+    command = line.lstrip("-+!:")
+    required = "-" not in line.removesuffix(command)  # systemd ignores the failure of such a command
+    script = _INTERPRETED_SCRIPT.match(command)
+    for path in (*command.split()[:1], *(script.groups() if script else ())):
         is_system_tool = path.startswith(_PACKAGED) and not path.endswith("/k3s")
         if path.startswith("/") and path != k3s.BINARY and not is_system_tool:
-            yield FileReference(setting="ExecStart", path=path, required=True)
+            yield FileReference(setting=key, path=path, required=required)
+    if key != "ExecStart":  # whose arguments are the settings of k3s
+        for path in re.findall(r"""(?<=[\s'"=<])/[\w./@+-]+""", command):
+            if path != k3s.BINARY and not path.startswith("/var/log/") and not (script and path == script[1]):
+                yield FileReference(setting=_COMMAND_ARGUMENT, path=posixpath.normpath(path))
 
 
 def _references_in_text(path: str, text: str) -> Iterator[FileReference]:

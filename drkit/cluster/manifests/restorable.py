@@ -7,9 +7,11 @@ of an export still contains everything.
 from __future__ import annotations
 
 import json
+import re
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
+from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 
 if TYPE_CHECKING:
@@ -57,7 +59,7 @@ _API_SERVER_CONFIG_MAPS: Final = frozenset(
 )
 RESTORE_RECORD: Final = "drkit-restore"
 """The ConfigMap in kube-system that identifies the restore that built a cluster."""
-_PACKAGED_CHART: Final = "https://%{KUBERNETES_API}%/static/charts/"
+_PACKAGED_CHART: Final = re.compile(re.escape("https://%{KUBERNETES_API}%/") + k3s.PACKAGED_CHART)
 
 _GENERATED_METADATA: Final = frozenset(
     {
@@ -251,7 +253,7 @@ def _skip_volume(obj: Object, _: Mapping[str, Any]) -> str:
 
 def is_packaged_chart(obj: Object) -> bool:
     """Return whether a HelmChart ships with k3s."""
-    return fields.text(obj, "spec", "chart").startswith(_PACKAGED_CHART)
+    return bool(_PACKAGED_CHART.match(fields.text(obj, "spec", "chart")))
 
 
 def _skip_helm_chart(obj: Object, _: Mapping[str, Any]) -> str:

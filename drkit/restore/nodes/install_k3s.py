@@ -21,6 +21,7 @@ from drkit.common import process, tar
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
+from drkit.restore.nodes.node_replacement import KERNEL_PARAMETERS_PATH
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -196,9 +197,14 @@ def require_marker(node: Node, restore_id: str) -> None:
 
 
 def write_node_files(node: Node, setup: NodeSetup) -> None:
-    """Write a node's configuration files, or raise ``RestoreFailed``."""
+    """Write a node's configuration files and prepare what its settings depend on, or raise ``RestoreFailed``."""
     files = {path: file for path, file in setup.files.items() if file.overwrite or node.read(path) is None}
     run_script(node, UNPACK_SCRIPT, stdin=pack_files(files, [setup.settings.server_directory]))
+    # k3s creates only the default directory (pkg/etcd/snapshot.go, snapshotDir).
+    if setup.settings.snapshot_directory.startswith("/"):
+        run_script(node, 'mkdir -p -m 700 "$1"', setup.settings.snapshot_directory)
+    if KERNEL_PARAMETERS_PATH in setup.files:
+        run_script(node, 'sysctl -p "$1"', KERNEL_PARAMETERS_PATH)
 
 
 def write_user_credentials(node: Node, setup: NodeSetup) -> None:

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 
 PACKAGED_MANIFESTS = frozenset(
-    {"ccm.yaml", "coredns.yaml", "local-storage.yaml", "rolebindings.yaml", "runtimes.yaml", "traefik.yaml"}
+    f"{name}.yaml"
+    for name in ("ccm", "coredns", "gateway-api-crd", "local-storage", "rolebindings", "runtimes", "traefik")
 )
 """Files in ``server/manifests`` that k3s writes itself at every start (k3s: directory manifests)."""
 _PACKAGED_DIRECTORIES = ("metrics-server/", "gateway-api-crd/")
@@ -30,6 +31,16 @@ _MANIFEST_SUFFIXES = (".yaml", ".yml", ".json")
 SKIP_FILE_CONTENT = b"suspended by drkit restore until the data is loaded\n"
 """Identifies the ``.skip`` files that drkit wrote. k3s does not deploy a manifest that has such a file."""
 _HETZNER_RESOLVERS = b"nameserver 185.12.64.1\nnameserver 185.12.64.2\n"
+KERNEL_PARAMETERS_PATH = "/etc/sysctl.d/90-kubelet.conf"
+_KERNEL_PARAMETERS = b"""vm.panic_on_oom=0
+vm.overcommit_memory=1
+kernel.panic=10
+kernel.panic_on_oops=1
+kernel.keys.root_maxkeys=1000000
+kernel.keys.root_maxbytes=25000000
+"""
+"""With ``protect-kernel-defaults`` the kubelet exits unless these are set (docs.k3s.io/security/hardening-guide)."""
+_PROTECTS_KERNEL = re.compile(rb"""(?m)^[^#\n]*protectKernelDefaults["']?: *true""")
 _K3S_MANAGED_PATHS = ("/server/", "/agent/", "/etc/rancher/", "/systemd/system/")
 
 
@@ -172,7 +183,19 @@ def inherited_files(
     unit = k3s.SERVER_UNIT if machine.role == "server" else k3s.AGENT_UNIT
     referenced, notes = _restore_referenced({**old.files, **editor.files(), **tokens}, unit, rebuild.addresses)
     notes += [f"{path} was missing or outdated: it now holds the cluster's token" for path in tokens]
+    if _protects_kernel_defaults(editor, referenced.values()):
+        restored[KERNEL_PARAMETERS_PATH] = NodeFile(_KERNEL_PARAMETERS, 0o644, overwrite=False)
+        notes.append(f"protect-kernel-defaults needs kernel parameters: they are set from {KERNEL_PARAMETERS_PATH}")
     return tokens | referenced | restored, notes
+
+
+def _protects_kernel_defaults(editor: K3sConfigEditor, referenced: Iterable[NodeFile]) -> bool:
+    arguments = {argument.lstrip("-").removesuffix("=true") for argument in editor.value("kubelet-arg")}
+    return (
+        editor.is_enabled("protect-kernel-defaults")
+        or "protect-kernel-defaults" in arguments
+        or any(_PROTECTS_KERNEL.search(file.content) for file in referenced)
+    )
 
 
 def is_stale_token(configured: str, token: str) -> bool:
@@ -211,14 +234,13 @@ def _restore_referenced(
             restored[path] = replace(file, content=content)
             notes.append(f"{path} now uses the new addresses")
     for reference in referenced.missing:
-        remedy = "copy it to the server"
+        remedy = "copy it to the server" if reference.path.startswith("/") else "set it up on the server"
         if reference.is_resolver:
             restored[reference.path] = NodeFile(_HETZNER_RESOLVERS, 0o644)
             remedy = "unless the server has it, it is written with Hetzner's resolvers"
         notes.append(f"{reference.setting} refers to {reference.path}, which was not backed up: {remedy}")
     for reference in referenced.references:
-        if reference.is_resolver and reference.path in restored:
-            # If the new server has this file, its own name servers are more likely to work.
+        if reference.is_host_specific and reference.path in restored:
             restored[reference.path] = replace(restored[reference.path], overwrite=False)
     return restored, notes
 

@@ -183,7 +183,7 @@ def _rewrite_addresses(old: OldNode, machine: NewNode, rebuild: RebuildSettings,
 def _rewrite_provider_id(machine: NewNode, changes: _ChangeLog) -> None:
     """Replace the provider id, because a cloud controller deletes a Node whose server no longer exists."""
     arguments = changes.editor.value("kubelet-arg")
-    others = [argument for argument in arguments if not argument.startswith(_PROVIDER_ID)]
+    others = [argument for argument in arguments if not argument.lstrip("-").startswith(_PROVIDER_ID)]
     if len(others) < len(arguments):
         replacement = [f"{_PROVIDER_ID}{machine.provider_id}"] if machine.provider_id else []
         changes.set("kubelet-arg", [*others, *replacement])

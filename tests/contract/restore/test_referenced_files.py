@@ -53,6 +53,20 @@ CASES = {
     "registry": {"/etc/rancher/k3s/registries.yaml": f"configs:\n  r.example:\n    tls: {{ca_file: {FILE}}}"},
     "containerd": {TEMPLATE: f'{{{{ template "base" . }}}}\n  base_runtime_spec = "{FILE}"'},
     "containerd import": {TEMPLATE: 'imports = [\n  "/srv/*.toml",\n]', "/srv/a.toml": f"ConfigPath = '{FILE}'"},
+    "datastore's URL": {CONFIG: f"datastore-endpoint: postgres://k3s:pw@db/k3s?sslmode=verify-ca&sslrootcert={FILE}"},
+    "URL in a variable": {f"{UNIT}.env": "K3S_DATASTORE_ENDPOINT='postgres://db/k3s?sslkey=%2Fsrv%2Fown%2Ffile'"},
+    "libpq's variable": {f"{UNIT}.env": f"PGSSLKEY={FILE}"},
+    "credentials": {f"{UNIT}.env": f"GOOGLE_APPLICATION_CREDENTIALS={FILE}"},
+    "bundle": {CONFIG: "kube-apiserver-arg: [egress-selector-config-file=/srv/a]", "/srv/a": f"caBundle: {FILE}"},
+    "appended argument": {CONFIG: "kubelet-arg: [config+=/srv/a]", "/srv/a": f"resolvConf: {FILE}"},
+    "working directory": {
+        CONFIG: "kube-apiserver-arg: [admission-control-config-file=a.yaml]",
+        f"{SERVER}/a.yaml": f"- path: {FILE}",
+    },
+    "interpreted script": {f"{UNIT}.d/own.conf": f"ExecStartPre=/bin/bash -e {FILE}"},
+    "optional script": {f"{UNIT}.d/own.conf": f"ExecStartPost=-{FILE}"},
+    "command's input": {f"{UNIT}.d/own.conf": f"ExecStartPre=/bin/sh -c 'iptables-restore <{FILE}; true'"},
+    "systemd credential": {f"{UNIT}.d/own.conf": f"LoadCredential=token:{FILE}"},
 }
 
 
@@ -105,9 +119,66 @@ def test_files_that_cannot_be_archived_are_recorded(tmp_path: Path) -> None:
     assert old.back_up()[1]["not_archived"] == ["/srv/missing", FILE, "/usr/bin/env"]
 
 
-def test_a_resolver_file_on_the_new_server_is_kept(tmp_path: Path) -> None:
-    """The new network's name servers are the ones that its pods can reach."""
-    old = DirectoryNode(tmp_path / "old", {**CASES["resolver"], FILE: "old"})
+@pytest.mark.parametrize(
+    ("files", "reported"),
+    [
+        (CASES["interpreted script"], [FILE]),
+        (CASES["datastore's URL"], [FILE]),
+        (
+            {CONFIG: "kube-apiserver-arg: [audit-policy-file=audit.yaml, runtime-config=a.b/v1]"},
+            [f"{SERVER}/audit.yaml"],
+        ),
+        (
+            {UNIT: "Requires=network-online.target srv.mount\nBindsTo=wg-quick@a.service"},
+            ["srv.mount", "wg-quick@a.service"],
+        ),
+        ({CONFIG: "container-runtime-endpoint: unix:///run/crio/crio.sock"}, ["unix:///run/crio/crio.sock"]),
+        ({UNIT: "ExecStart=/usr/local/bin/k3s server --docker --debug"}, ["docker.service"]),
+        ({CONFIG: "docker: false\ncontainer-runtime-endpoint: /run/k3s/containerd/containerd.sock"}, []),
+        ({UNIT: "Wants=a.service\nExecStartPre=-/srv/a\nExecStartPre=/bin/rm -f /srv/b"}, []),
+    ],
+)
+def test_whatever_k3s_needs_to_start_is_reported(files: dict[str, str], reported: list[str], tmp_path: Path) -> None:
+    """Services and container runtimes cannot be archived."""
+    assert DirectoryNode(tmp_path, files).back_up()[1].get("not_archived", []) == reported
+
+
+def test_the_users_charts_and_seccomp_profiles_are_restored(tmp_path: Path) -> None:
+    """HelmCharts and pods name these files. k3s brings its own charts and manifests."""
+    own = [f"{SERVER}/static/charts/traefik-forward-auth-1.0.0.tgz", "/var/lib/kubelet/seccomp/profiles/audit.json"]
+    packaged = [f"{SERVER}/static/charts/traefik-crd-34.2.1+up34.2.0.tgz", f"{SERVER}/manifests/gateway-api-crd.yaml"]
+    new = restore(DirectoryNode(tmp_path / "old", dict.fromkeys([*own, *packaged], "x")))
+    assert [path for path in (*own, *packaged) if new.path(path).exists()] == own
+
+
+def test_a_custom_snapshot_directory_is_created(tmp_path: Path) -> None:
+    """k3s creates only the default one, and takes no snapshot without it."""
+    new = restore(DirectoryNode(tmp_path / "old", {CONFIG: "etcd-snapshot-dir: /srv/a/b", "/srv/a/b/snapshot": ""}))
+    assert list(new.path("/srv/a/b").iterdir()) == []
+    assert new.path("/srv/a/b").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize(
+    ("files", "protected"),
+    [
+        ({CONFIG: "protect-kernel-defaults: true"}, True),
+        ({CONFIG: "kubelet-arg: [--protect-kernel-defaults=true]"}, True),
+        ({CONFIG: "kubelet-arg: [config=/srv/a]", "/srv/a": "protectKernelDefaults: true"}, True),
+        ({CONFIG: "protect-kernel-defaults: false"}, False),
+    ],
+)
+def test_a_hardened_node_gets_its_kernel_parameters(files: dict[str, str], tmp_path: Path, *, protected: bool) -> None:
+    """With this setting of the CIS hardening guide, the kubelet exits instead of setting them."""
+    sysctl = {"/srv/bin/sysctl": '#!/bin/sh\ncat "$2" >/run/applied'}
+    new = restore(DirectoryNode(tmp_path / "old", files), AGENT, existing=sysctl)
+    assert new.path("/run/applied").exists() == protected
+    assert not protected or "vm.overcommit_memory=1\n" in new.path("/run/applied").read_text()
+
+
+@pytest.mark.parametrize("case", ["resolver", "command's input"])
+def test_a_file_that_describes_the_new_server_is_kept(case: str, tmp_path: Path) -> None:
+    """Pods can reach the new network's name servers, and a unit's command may name a file such as /etc/hosts."""
+    old = DirectoryNode(tmp_path / "old", {**CASES[case], FILE: "old"})
     assert restore(old, existing={FILE: "new"}).path(FILE).read_text() == "new"
 
 

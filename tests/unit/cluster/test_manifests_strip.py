@@ -15,6 +15,8 @@ from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fiel
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+STATIC_CHARTS = "https://%{KUBERNETES_API}%/static/charts"
+
 
 def _object(api_version: str, kind: str, metadata: Mapping[str, Any] | None = None, **rest: Any) -> Object:
     return {"apiVersion": api_version, "kind": kind, "metadata": {"name": "a", **(metadata or {})}, **rest}
@@ -207,8 +209,14 @@ def _owned(*, controller: bool) -> dict[str, Any]:
         (
             "helm.cattle.io",
             "helmcharts",
-            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": "https://%{KUBERNETES_API}%/static/charts/t.tgz"}),
-            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": "https://charts.example.com/t.tgz"}),
+            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": f"{STATIC_CHARTS}/traefik-34.2.1.tgz"}),
+            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": "https://charts.example.com/traefik-34.2.1.tgz"}),
+        ),
+        (
+            "helm.cattle.io",
+            "helmcharts",
+            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": f"{STATIC_CHARTS}/gateway-api-crd-1.6.103.tgz"}),
+            _object("helm.cattle.io/v1", "HelmChart", spec={"chart": f"{STATIC_CHARTS}/shop-1.0.0.tgz"}),
         ),
         (
             "",

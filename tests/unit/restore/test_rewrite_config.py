@@ -121,10 +121,12 @@ def test_referenced_file_missing_from_the_backup_is_reported() -> None:
 
 
 @pytest.mark.parametrize(("provider_id", "expected"), [("hcloud://42", ["provider-id=hcloud://42"]), ("", [])])
-def test_old_provider_id_is_replaced_or_dropped(provider_id: str, expected: list[str]) -> None:
+@pytest.mark.parametrize("dashes", ["", "--"])
+def test_old_provider_id_is_replaced_or_dropped(provider_id: str, expected: list[str], dashes: str) -> None:
     """The cloud controller deletes a node whose server no longer exists."""
     unit = (
-        "[Service]\nExecStart=/usr/local/bin/k3s \\\n    agent \\\n        '--kubelet-arg=provider-id=hcloud://7' \\\n"
+        "[Service]\nExecStart=/usr/local/bin/k3s \\\n    agent \\\n"
+        f"        '--kubelet-arg={dashes}provider-id=hcloud://7' \\\n"
         "        '--kubelet-arg=cloud-provider=external' \\\n"
     )
     machine = replace(AGENT, provider_id=provider_id)

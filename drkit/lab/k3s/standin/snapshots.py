@@ -108,7 +108,10 @@ def save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
 
 def _save(settings: StandInSettings, node: str, prefix: str) -> SavedSnapshot:
     parent = snapshot_directory(settings)
-    parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if parent == paths.SNAPSHOTS:
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    elif not parent.is_dir():
+        raise FatalError(f"failed to get etcd-snapshot-dir: stat {parent}: no such file or directory")
     now = int(time.time())
     path = parent / file_name(prefix, node, now, compressed=False)
     log.info(f"Saving etcd snapshot to {path}")
