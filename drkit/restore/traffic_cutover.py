@@ -171,7 +171,8 @@ class CutoverSteps:
         provider = self._infra.provider
         try:
             before = provider.get_dns_record(record.name, record.kind)
-        except PreflightFailed:
+        except PreflightFailed as error:
+            call.note(error.message)
             call.note(f"update this DNS record manually: {record.name} {record.kind} {' '.join(record.values)}")
             return "by hand"
         call.record_old_dns(record.name, record.kind, [] if before is None else list(before.values))

@@ -19,8 +19,15 @@ if TYPE_CHECKING:
 
 
 def get_record(api: HetznerApi, name: str, kind: str) -> DnsRecordSet | None:
-    """Return a record set, or None if it does not exist."""
-    rrset = _find_rrset(*_find_zone(api, name), kind)
+    """Return a record set, or None if it does not exist. Raise ``PreflightFailed`` if drkit cannot change it."""
+    zone, relative = _find_zone(api, name)
+    rrset = _find_rrset(zone, relative, kind)
+    if rrset is None and (alias := _find_rrset(zone, relative, "CNAME")) is not None:
+        raise PreflightFailed(
+            f"cannot change {name}: it is a CNAME of {' '.join(_values(alias.records))}", "change that name instead"
+        )
+    if rrset is not None and rrset.protection and rrset.protection["change"]:
+        raise PreflightFailed(f"cannot change {name}: its {kind} record is protected", "disable the protection")
     return None if rrset is None else DnsRecordSet(name, kind, _values(rrset.records), rrset.ttl)
 
 

@@ -10,7 +10,7 @@ import pytest
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
 from drkit.lab.hetzner_api.error_responses import RequestFault
 from drkit.lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
-from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network
+from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.resource_planner import for_rehearsal
@@ -115,6 +115,21 @@ def test_secondary_zone_is_skipped(api: HetznerStandIn, provider: HetznerProvide
     assert project_state(api) == before
     with pytest.raises(PreflightFailed, match="secondary zone"):
         provider.get_dns_record("www.secondary.example", "A")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "reason"), [("CNAME", "docfast.dev.", "CNAME"), ("A", "192.0.2.1", "protected")]
+)
+def test_record_that_cannot_be_changed_is_left_to_the_user(
+    api: HetznerStandIn, provider: HetznerProvider, kind: str, value: str, reason: str
+) -> None:
+    """As for a secondary zone. Hetzner would refuse the change, and the cutover would stop before the other names."""
+    zone = add_zone(api.project, "docfast.dev")
+    rrset = create_rrset(api.project, zone, {"name": "www", "type": kind, "records": [{"value": value}]})["rrset"]
+    rrset["protection"]["change"] = reason == "protected"
+    with pytest.raises(PreflightFailed, match=reason):
+        provider.get_dns_record("www.docfast.dev", "A")
+    assert provider.get_dns_record("docfast.dev", "A") is None
 
 
 @pytest.mark.parametrize("path", ["/zones", "/zones/.*/rrsets"])
