@@ -101,7 +101,7 @@ def test_probe_can_tunnel_through_affected_node() -> None:
 
 
 def test_tunnel_without_unaffected_node_fails_preflight() -> None:
-    with pytest.raises(PreflightFailed, match="every node is hit"):
+    with pytest.raises(PreflightFailed, match="every node is affected"):
         connection_for(probe("sql-read", **SQL), cluster_access(unaffected=()))
 
 
