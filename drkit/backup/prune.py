@@ -122,7 +122,7 @@ class PruneRun:
             if apply:
                 self._lock(stack, "drkit prune")
             states, catalog = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
-            expired = self._expired_wal(accepted, record=apply)
+            expired_wal = self._expired_wal(accepted, record=apply)
             results = []
             unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
@@ -138,12 +138,14 @@ class PruneRun:
                 )
             if apply:
                 self._snapshot_storage_boxes(states)
-                for vault, names in expired.items():
+                for vault, names in expired_wal.items():
                     self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
                     listed = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
                     self._remove(state, result.removed, listed)
-            return [replace(result, removed=[*result.removed, *expired.get(result.vault, ())]) for result in results]
+            return [
+                replace(result, removed=[*result.removed, *expired_wal.get(result.vault, ())]) for result in results
+            ]
 
     def _expired_wal(self, accepted: Collection[str], *, record: bool) -> dict[str, list[str]]:
         if not self._config.continuous:

@@ -82,8 +82,8 @@ def _back_up(scope: BackupScope | None, config: Config, *, as_json: bool, final:
             if config.sealing == "together"
             else _run_backup(scope, config, progress)
         )
-        streams = _back_up_streams(config, progress) if scope in {None, BackupScope.DATABASES} else {}
-        failed = (outcome and outcome.incomplete_in) or any("error" in result for result in streams.values())
+        wal_results = _back_up_streams(config, progress) if scope in {None, BackupScope.DATABASES} else {}
+        failed = (outcome and outcome.incomplete_in) or any("error" in result for result in wal_results.values())
         if final and failed:
             raise BackupFailed("the backup is incomplete, so it is not final", "fix the errors above and run it again")
     if outcome is None:
@@ -93,7 +93,7 @@ def _back_up(scope: BackupScope | None, config: Config, *, as_json: bool, final:
             print(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
     cache_names(config, {outcome.descriptor.id: [source.name for source in outcome.descriptor.sources]}, add=True)
-    _print_outcome(outcome, streams, as_json=as_json, sealed=config.sealing != "later")
+    _print_outcome(outcome, wal_results, as_json=as_json, sealed=config.sealing != "later")
     if failed:
         raise typer.Exit(3)
 
@@ -181,7 +181,9 @@ def _connect_in_cluster() -> KubeApi:
     return client.connect(kubeconfig.load_in_cluster_access())
 
 
-def _print_outcome(outcome: BackupOutcome, streams: dict[str, dict[str, Any]], *, as_json: bool, sealed: bool) -> None:
+def _print_outcome(
+    outcome: BackupOutcome, wal_results: dict[str, dict[str, Any]], *, as_json: bool, sealed: bool
+) -> None:
     from drkit.cluster.volume_claims import format_volume
 
     point = outcome.descriptor
@@ -195,7 +197,7 @@ def _print_outcome(outcome: BackupOutcome, streams: dict[str, dict[str, Any]], *
                 "unsealed": unsealed,
                 "shrinkage": [asdict(notice) for notice in outcome.shrinkage],
                 "point": point.as_json(),
-                **({"continuous": streams} if streams else {}),
+                **({"continuous": wal_results} if wal_results else {}),
             }
         )
         return

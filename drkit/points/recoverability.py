@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from cronsim import CronSim, CronSimError
 
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.sections import GROUPS, source_matches, source_names
+from drkit.common.config.sections import SOURCE_GROUPS, source_matches, source_names
 from drkit.points import selection
 from drkit.points.descriptor import RESTORED
 from drkit.points.selection import backup_group
@@ -127,7 +127,9 @@ def assess_recoverability(
 
 def _incomplete_point_problems(points: Sequence[Point]) -> Iterator[str]:
     """Check the newest cluster point and the newest database point, so that neither hides the other."""
-    newest = [next((point for point in points if _has_group(point, source_group)), None) for source_group in GROUPS]
+    newest = [
+        next((point for point in points if _has_group(point, source_group)), None) for source_group in SOURCE_GROUPS
+    ]
     for latest in {candidate.id: candidate for candidate in newest if candidate is not None}.values():
         if not latest.complete:
             yield f"the newest recovery point {latest.id} {INCOMPLETE}"

@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from drkit.common.config.sections import GROUPS
+from drkit.common.config.sections import SOURCE_GROUPS
 from drkit.common.text_format import join_truncated, printable
 from drkit.points.descriptor import Shrinkage
 from drkit.points.selection import REMOVABLE_KINDS, backup_group
@@ -72,7 +72,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
     reasons: dict[str, str] = {}
-    for source_group in GROUPS:
+    for source_group in SOURCE_GROUPS:
         in_group = (point for point in points if _has_group(point, vault, source_group))
         reasons = _apply_rules([_Candidate(point, vault, source_group) for point in in_group], rules) | reasons
     for point in points:

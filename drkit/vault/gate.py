@@ -15,7 +15,7 @@ import socket
 import sys
 import time
 
-COMMIT = b"seal"
+COMMIT = b"commit"
 """drkit's confirmation that the stream is complete."""
 REPORT_SECONDS = 0.2
 BLOCK = 1024 * 1024

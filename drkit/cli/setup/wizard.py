@@ -25,7 +25,7 @@ from drkit.cli.setup.discover import (
 from drkit.cli.verify import verify
 from drkit.common import state
 from drkit.common.config.model import config_schema
-from drkit.common.config.sections import DATABASES, GROUPS, Secret, VaultConfig
+from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
 from drkit.common.errors import ConfigurationError, DrkitError, UsageError
 from drkit.common.redaction import mask, register_secret
 from drkit.common.text_format import printable, printable_lines
@@ -157,7 +157,7 @@ def _create_credentials(
 ) -> tuple[DiscoveredCluster, dict[Path, bool]]:
     """Return the setup with its final vault location, and each credential file with whether it is new."""
     directory, files = request.to.parent, {}
-    vaults = (DATABASES,) if discovery.database else GROUPS
+    vaults = (DATABASES,) if discovery.database else SOURCE_GROUPS
     if dsn:
         path = directory / config_file.dsn_file(discovery.database)
         if path.exists() and path.read_text(encoding="utf-8").strip() != dsn and not request.force:

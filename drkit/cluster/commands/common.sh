@@ -21,13 +21,13 @@ scratch() {
 room() { scratch; df -Pk "$work"; }
 
 # Print the path of the first program that is installed.
-program() {
+first_program() {
     for name; do command -v "$name" && return; done
     fail "the container has none of these programs: $*"
 }
 
 # Print the first variable that is set, directly or as NAME_FILE.
-setting() {
+first_variable() {
     for name; do
         eval "value=\$$name file=\$${name}_FILE"
         if [ "$value" ]; then printf %s "$value"; return; fi
@@ -45,6 +45,6 @@ receive() {
 }
 
 # The defaults run the user's own commands.
-probe() { program "$1" >/dev/null; }
+probe() { first_program "$1" >/dev/null; }
 backup() { "$@" </dev/null; }
 restore() { "$@" <"$work/dump"; }

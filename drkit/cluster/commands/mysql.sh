@@ -1,8 +1,8 @@
 # MariaDB and MySQL, as root over the server's socket.
-MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD MYSQL_PWD)
+MYSQL_PWD=$(first_variable MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD MYSQL_PWD)
 [ -z "$MYSQL_PWD" ] || export MYSQL_PWD
-client=$(program mariadb mysql)
-dumper=$(program mariadb-dump mysqldump)
+client=$(first_program mariadb mysql)
+dumper=$(first_program mariadb-dump mysqldump)
 
 connect() { tool=$1; shift; "$tool" --user=root --host=localhost --protocol=socket --default-character-set=utf8mb4 "$@"; }
 sql() { connect "$client" --batch --raw --skip-column-names --binary-mode "$@"; }

@@ -1,8 +1,8 @@
 # Redis and Valkey.
-password=$(setting REDISCLI_AUTH VALKEYCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD)
+password=$(first_variable REDISCLI_AUTH VALKEYCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD)
 [ -z "$password" ] || export REDISCLI_AUTH="$password"
-client=$(program valkey-cli redis-cli)
-port=$(setting REDIS_PORT_NUMBER VALKEY_PORT_NUMBER REDIS_PORT VALKEY_PORT)
+client=$(first_program valkey-cli redis-cli)
+port=$(first_variable REDIS_PORT_NUMBER VALKEY_PORT_NUMBER REDIS_PORT VALKEY_PORT)
 # Kubernetes sets REDIS_PORT to a URL if a Service is called redis.
 case $port in '' | *[!0-9]*) port=6379 ;; esac
 
@@ -30,7 +30,7 @@ backup() {
 # one replicates from it, which needs no restart.
 restore() {
     has role:master || has master_host:127.0.0.1 || fail "the server is a replica"
-    server=$(program valkey-server redis-server)
+    server=$(first_program valkey-server redis-server)
     source_port=$((20000 + $$ % 10000))
     {
         printf '%s\n' 'bind 127.0.0.1' "port $source_port" "dir \"$work\"" 'dbfilename dump' 'save ""' \

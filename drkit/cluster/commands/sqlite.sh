@@ -1,5 +1,5 @@
 # An SQLite database, through the online backup API, which respects the application's locks and its write-ahead log.
-tool=$(program sqlite3 python3)
+tool=$(first_program sqlite3 python3)
 
 copy_with_python() {
     "$tool" -c 'import sqlite3, sys

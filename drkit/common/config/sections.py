@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Discriminator, Field, Tag, field_val
 
 from drkit.common.config.time_formats import Cron, DayHours, Seconds
 
-CLUSTER, DATABASES = GROUPS = ("cluster", "databases")
+CLUSTER, DATABASES = SOURCE_GROUPS = ("cluster", "databases")
 """The groups of sources that are backed up together. The vault of the same name sets a group's schedule."""
 WAL = "wal"
 """The vault of continuous archiving."""

@@ -13,8 +13,8 @@ from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
     FIREWALLS,
-    GROUPS,
     NETWORKS,
+    PLACEMENT_GROUPS,
     SINGULAR_NAMES,
     current_network,
     ensure_shared_resources,
@@ -191,7 +191,7 @@ def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator
     for firewall in desired.firewalls:
         yield FIREWALLS, firewall.name
     for group in desired.placement_groups:
-        yield GROUPS, group_name(api, desired, group)
+        yield PLACEMENT_GROUPS, group_name(api, desired, group)
     if desired.balancer is not None:
         yield load_balancer.BALANCERS, desired.balancer.name
 

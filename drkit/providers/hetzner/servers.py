@@ -14,8 +14,8 @@ from drkit.providers.hetzner.cloud_api import SOLD_OUT, parsing_responses
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
     FIREWALLS,
-    GROUPS,
     NETWORKS,
+    PLACEMENT_GROUPS,
     current_network,
     ensure_resource,
     ensure_ssh_key,
@@ -182,7 +182,7 @@ def _server_body(api: HetznerApi, desired: DesiredResources, spec: DesiredServer
         body["firewalls"] = [{"firewall": firewall_id} for firewall_id in ids]
     if spec.placement_group is not None:
         group = group_name(api, desired, spec.placement_group)
-        body["placement_group"] = ensure_resource(api, GROUPS, group, {"type": "spread"}, desired)["id"]
+        body["placement_group"] = ensure_resource(api, PLACEMENT_GROUPS, group, {"type": "spread"}, desired)["id"]
     return body
 
 

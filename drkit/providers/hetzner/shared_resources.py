@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from drkit.providers.provider import DesiredNetwork, DesiredResources, SshKey
 
 
-NETWORKS, FIREWALLS, KEYS, GROUPS = "networks", "firewalls", "ssh_keys", "placement_groups"
+NETWORKS, FIREWALLS, KEYS, PLACEMENT_GROUPS = "networks", "firewalls", "ssh_keys", "placement_groups"
 SINGULAR_NAMES = {
     NETWORKS: "network",
     FIREWALLS: "firewall",
     KEYS: "ssh_key",
-    GROUPS: "placement_group",
+    PLACEMENT_GROUPS: "placement_group",
     "servers": "server",
     "load_balancers": "load_balancer",
     "floating_ips": "floating_ip",
@@ -52,7 +52,7 @@ def _creation_requests(api: HetznerApi, desired: DesiredResources) -> Iterator[t
     for firewall in desired.firewalls:
         yield FIREWALLS, firewall.name, {"rules": [rule.to_payload() for rule in firewall.rules]}
     for group in desired.placement_groups:
-        yield GROUPS, group_name(api, desired, group), {"type": "spread"}
+        yield PLACEMENT_GROUPS, group_name(api, desired, group), {"type": "spread"}
 
 
 def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:

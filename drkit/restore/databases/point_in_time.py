@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, cast
 from pydantic import TypeAdapter
 
 from drkit.backup import final_backup
+from drkit.backup.prune import RESUME_PERIOD
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.wal_archiver import WalSpool, run_or_request
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
 RECOVERED = "(recovered)"
 """The vault of recovered sources. No configured vault can have this name."""
 _DESCRIPTOR = "descriptor.json"
-_RESUME_PERIOD = timedelta(days=14)
 _BLOCK_BYTES = 1024 * 1024
 _LIST_UNLOGGED_TABLES = (
     "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
@@ -143,7 +143,7 @@ class PointInTimeRecovery:
         for directory in self._root.glob("*.*"):
             point, _, pid = directory.name.partition(".")
             is_running = int(pid) != os.getpid() and state.pid_exists(int(pid))
-            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - _RESUME_PERIOD):
+            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - RESUME_PERIOD):
                 shutil.rmtree(directory, ignore_errors=True)
 
     def _store_local_wal(self) -> None:
