@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster.kube.api_errors import describe_error
+from drkit.cluster.kube.api_errors import DENIALS, describe_error
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.redaction import mask
 from drkit.restore.context import retry_command
@@ -27,7 +26,6 @@ REFUSED_OBJECTS: Final = "refused_objects"
 CONTINUE_HINT: Final = "fix the cause and continue with --resume, or go on without it: --resume --accept-data-loss"
 _MISSING_CLUSTER: Final = "missing_cluster"
 _CLUSTER_DEFINITION: Final = "manifests/-/customresourcedefinitions.apiextensions.k8s.io/clusters.postgresql.cnpg.io"
-_REFUSALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
 
 
 def refusal_lookup(call: StepCall) -> Callable[[str], str]:
@@ -66,7 +64,7 @@ def create_or_omit_cluster(
     except (KubeRefused, RestoreFailed) as error:
         if error.transient:
             raise
-        refused = isinstance(error, KubeRefused) and error.status in _REFUSALS
+        refused = isinstance(error, KubeRefused) and error.status in DENIALS
         reason = (describe_error(error) if isinstance(error, KubeRefused) else "") or error.message
         if not may_omit_data(request, call, refused=refused):
             raise RestoreFailed(reason, f"{error.hint}\n{CONTINUE_HINT}".strip()) from error

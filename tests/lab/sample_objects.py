@@ -129,6 +129,7 @@ def _namespaced_objects() -> list[tuple[str, str, dict[str, Any]]]:
             {"spec": {"schedule": "0 3 31 2 *", "jobTemplate": {"spec": {"template": _job_template()}}}},
         ),
         ("batch/v1", "Job", {"spec": {"suspend": True, "template": _job_template()}}),
+        ("coordination.k8s.io/v1", "Lease", {"spec": {"leaseDurationSeconds": 15}}),
         (
             "discovery.k8s.io/v1",
             "EndpointSlice",

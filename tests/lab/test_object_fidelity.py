@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -278,8 +279,11 @@ def test_comparison_reports_exactly_the_unrestorable_fields(exported: Exported, 
         apply(new_cluster.api, objects)  # as --resume does
         comparison = verify_objects(new_cluster.api, objects)
     assert comparison.complete
-    assert [name for kind in comparison.kinds for name in kind.omitted] == [
+    omitted = [name for kind in comparison.kinds for name in kind.omitted]
+    assert [re.sub(r"\(pods .* violates PodSecurity.*", "(Pod Security)", name) for name in omitted] == [
         "shop/leaving (it was being deleted)",
+        "the pods of shop/of-operator (Pod Security)",
+        "the pods of shop/twice (Pod Security)",
         "kube-public/manual (a manual run of a CronJob that had not finished)",
     ]
     assert {

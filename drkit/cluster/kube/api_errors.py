@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from drkit.common.errors import KubeRefused, StatusCause
 
 
+DENIALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
+"""The statuses with which validation and admission control refuse an object."""
 _MANAGER_CONFLICT: Final = "FieldManagerConflict"
 _MANAGER: Final = re.compile(r'conflict with "([^"]*)"')
 _TRANSIENT_DENIAL: Final = re.compile(

@@ -47,6 +47,13 @@ class ApplyPhase(IntEnum):
     LIMITS = 13
     """Quotas and limit ranges, which may be younger than the objects that exceed them."""
     ADMISSION = 14
+    POLICIES = 15
+    """The bindings that enforce admission policies, which may be younger than the objects that violate them."""
+
+    @property
+    def is_limit(self) -> bool:
+        """Whether a rebuild applies this phase only after it has created and resumed everything else."""
+        return self in {ApplyPhase.LIMITS, ApplyPhase.POLICIES}
 
 
 _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
@@ -86,7 +93,7 @@ _PHASES: Final[Mapping[tuple[str, str], ApplyPhase]] = {
     ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings"): ApplyPhase.ADMISSION,
     ("admissionregistration.k8s.io", "mutatingwebhookconfigurations"): ApplyPhase.ADMISSION,
     ("admissionregistration.k8s.io", "validatingadmissionpolicies"): ApplyPhase.ADMISSION,
-    ("admissionregistration.k8s.io", "validatingadmissionpolicybindings"): ApplyPhase.ADMISSION,
+    ("admissionregistration.k8s.io", "validatingadmissionpolicybindings"): ApplyPhase.POLICIES,
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations"): ApplyPhase.ADMISSION,
 }
 _DAEMON_SETS: Final = ("apps", "daemonsets")

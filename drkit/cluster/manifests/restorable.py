@@ -7,6 +7,7 @@ of an export still contains everything.
 from __future__ import annotations
 
 import json
+import re
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final
 
@@ -30,6 +31,7 @@ class SkipRule(StrEnum):
     BEING_DELETED = "being-deleted"
     LOST_VOLUME = "lost-volume"
     UNCLAIMED_VOLUME = "unclaimed-volume"
+    NAME_CONFLICT = "name-conflict"
 
 
 SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
@@ -38,7 +40,7 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
     ("", "nodes"): SkipRule.NODE_STATE,
     ("", "componentstatuses"): SkipRule.CLUSTER_GENERATED,
     ("certificates.k8s.io", "certificatesigningrequests"): SkipRule.CLUSTER_IDENTITY,
-    ("coordination.k8s.io", "leases"): SkipRule.NODE_STATE,
+    **{("cilium.io", f"cilium{name}"): SkipRule.NODE_STATE for name in ("endpoints", "endpointslices", "nodes")},
     ("coordination.k8s.io", "leasecandidates"): SkipRule.NODE_STATE,
     ("internal.apiserver.k8s.io", "storageversions"): SkipRule.CLUSTER_GENERATED,
     ("k3s.cattle.io", "addons"): SkipRule.CLUSTER_GENERATED,
@@ -52,6 +54,7 @@ SKIPPED_KINDS: Final[Mapping[tuple[str, str], str]] = {
 }
 _NODE_PASSWORD_SUFFIX: Final = ".node-password.k3s"  # noqa: S105 - not a secret
 _KUBE_SYSTEM: Final = "kube-system"
+_LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _API_SERVER_CONFIG_MAPS: Final = frozenset(
     {"extension-apiserver-authentication", "kube-apiserver-legacy-service-account-token-tracking"}
 )
@@ -82,6 +85,15 @@ _REBUILDING_OPERATORS: Final = frozenset(
     {"postgresql.cnpg.io", "cert-manager.io", "acme.cert-manager.io", "longhorn.io", "helm.cattle.io", "k3s.cattle.io"}
 )
 """API groups whose operators rebuild their objects' status and dependents, and would be misled by the old ones."""
+_OBSERVING_GROUPS: Final = frozenset(
+    f"{name}.k8s.io"
+    for name in (
+        *("admissionregistration", "apiextensions", "apiregistration", "certificates", "flowcontrol.apiserver"),
+        *("gateway.networking", "networking", "resource", "snapshot.storage", "storage", "storagemigration"),
+    )
+)
+"""Other groups under k8s.io belong to add-ons that may keep data in a status, as the vertical pod autoscaler does."""
+SNAPSHOT_GROUP: Final = "snapshot.storage.k8s.io"
 _GENERATED_DEPENDENTS: Final = frozenset(
     {
         *(("Deployment", "ReplicaSet"), ("StatefulSet", "ControllerRevision"), ("DaemonSet", "ControllerRevision")),
@@ -91,6 +103,7 @@ _GENERATED_DEPENDENTS: Final = frozenset(
 """The kinds of an owner and of the dependents that Kubernetes creates for it."""
 NODE_STORAGE: Final = ("local-path", "longhorn", "topolvm", "openebs", "rook", "linstor", "hostpath", "directpv")
 """Parts of the names of provisioners that keep data on the cluster's own disks."""
+_REFERENCE_IDENTITY: Final = ("uid", "resourceVersion")
 _ADDRESS_FIELDS: Final = ("clusterIP", "clusterIPs")
 
 
@@ -118,7 +131,7 @@ def _skip_dependent(obj: Object, kind: Resource) -> str:
         if fields.at(owner, "controller") is not True:
             continue
         group, owner_kind = fields.text(owner, "apiVersion").rpartition("/")[0], fields.text(owner, "kind")
-        if not group and owner_kind in {"Pod", "Node"} and not obj.get("data"):
+        if not group and owner_kind in {"Pod", "Node"} and _is_machine_state(obj, owner):
             return SkipRule.NODE_STATE
         if (owner_kind, kind.kind) == ("PersistentVolumeClaim", "Pod"):  # it only mounts the volume for a backup
             return SkipRule.NODE_STATE
@@ -132,10 +145,34 @@ def _skip_dependent(obj: Object, kind: Resource) -> str:
     return ""
 
 
+def _is_machine_state(obj: Object, owner: Object) -> bool:
+    """Return whether the dependent of a pod or node is only a lock, an ephemeral claim or a record of the node."""
+    if obj.get("data") or obj.get("binaryData"):
+        return False
+    if obj.get("kind") in ("PersistentVolumeClaim", "ResourceClaim"):
+        return fields.name(obj).startswith(f"{fields.text(owner, 'name')}-")
+    return owner["kind"] == "Node" or obj.get("kind") in ("ConfigMap", "Lease")
+
+
+def has_unknown_operator(obj: Object) -> bool:
+    """Return whether a custom resource owns the object, and its operator is not known to recreate dependents."""
+    owners = fields.items(obj, "metadata", "ownerReferences")
+    groups = {fields.text(owner, "apiVersion").rpartition("/")[0] for owner in owners}
+    return any("." in group for group in groups - _REBUILDING_OPERATORS)
+
+
+def is_finished_job(obj: Object) -> bool:
+    """Return whether the object is a Job that has completed or failed."""
+    is_job = (obj.get("apiVersion"), obj.get("kind")) == ("batch/v1", "Job")
+    return is_job and (fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed"))
+
+
 def is_status_rebuilt(kind: Resource) -> bool:
     """Return whether a controller is known to derive the status of this kind from the new cluster."""
     group = kind.group
-    return "." not in group or group.endswith((".k8s.io", ".fluxcd.io")) or group in _REBUILDING_OPERATORS
+    return (
+        "." not in group or group.endswith(".fluxcd.io") or group in _OBSERVING_GROUPS or group in _REBUILDING_OPERATORS
+    )
 
 
 def is_account_token(obj: Object) -> bool:
@@ -155,7 +192,7 @@ def stores_on_nodes(provisioner_name: str) -> bool:
 
 def was_set_by_client(obj: Object, field: str) -> bool:
     """Return whether a client set a field of the spec, at any depth, rather than leaving it to the cluster."""
-    applied = fields.text(obj, "metadata", "annotations", "kubectl.kubernetes.io/last-applied-configuration")
+    applied = fields.text(obj, "metadata", "annotations", _LAST_APPLIED)
     managed = [fields.at(entry, "fieldsV1", "f:spec") for entry in fields.items(obj, "metadata", "managedFields")]
     return f'"{field}":' in applied or f'"f:{field}":' in json.dumps(managed)
 
@@ -195,8 +232,17 @@ def _skip_pod(obj: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _skip_job(obj: Object, _: Mapping[str, Any]) -> str:
-    finished = fields.has_condition(obj, "Complete") or fields.has_condition(obj, "Failed")
-    return SkipRule.FINISHED if finished else ""
+    # Its manifest would run it again. A restore creates it from the raw object, with its status.
+    return SkipRule.FINISHED if is_finished_job(obj) else ""
+
+
+def _skip_lease(_: Object, metadata: Mapping[str, Any]) -> str:
+    # A chart declares a Lease if its controller is not allowed to create one.
+    is_declared = _LAST_APPLIED in fields.mapping(metadata, "annotations") or any(
+        fields.text(entry, "operation") == "Apply" or re.fullmatch("helm|kubectl.*", fields.text(entry, "manager"))
+        for entry in fields.items(metadata, "managedFields")
+    )
+    return "" if is_declared and metadata.get("namespace") != "kube-node-lease" else SkipRule.NODE_STATE
 
 
 def _skip_endpoints(_: Object, metadata: Mapping[str, Any]) -> str:
@@ -235,6 +281,18 @@ def _skip_api_service(_: Object, metadata: Mapping[str, Any]) -> str:
     return SkipRule.CLUSTER_GENERATED if automanaged else ""
 
 
+def _has_name_conflict(definition: Object) -> bool:
+    return any(
+        (fields.text(condition, "type"), fields.text(condition, "status")) == ("NamesAccepted", "False")
+        for condition in fields.items(definition, "status", "conditions")
+    )
+
+
+def _skip_definition(obj: Object, _: Mapping[str, Any]) -> str:
+    # In a new cluster, it could take the name from the CRD that has objects.
+    return SkipRule.NAME_CONFLICT if _has_name_conflict(obj) and not fields.has_condition(obj, "Established") else ""
+
+
 def _skip_service_cidr(_: Object, metadata: Mapping[str, Any]) -> str:
     return SkipRule.CLUSTER_GENERATED if metadata.get("name") == "kubernetes" else ""
 
@@ -265,9 +323,11 @@ _SKIP_RULES: Final[Mapping[tuple[str, str], Callable[[Object, Mapping[str, Any]]
     ("", "endpoints"): _skip_endpoints,
     ("", "services"): _skip_service,
     ("", "persistentvolumes"): _skip_volume,
+    ("apiextensions.k8s.io", "customresourcedefinitions"): _skip_definition,
     ("apiregistration.k8s.io", "apiservices"): _skip_api_service,
     ("apps", "daemonsets"): _skip_daemon_set,
     ("batch", "jobs"): _skip_job,
+    ("coordination.k8s.io", "leases"): _skip_lease,
     ("discovery.k8s.io", "endpointslices"): _skip_endpoint_slice,
     ("flowcontrol.apiserver.k8s.io", "flowschemas"): _skip_flow_control,
     ("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations"): _skip_flow_control,
@@ -292,9 +352,9 @@ def strip_generated_fields(obj: Object) -> Object:
 
 
 def desired_state(kind: Resource, obj: Object) -> Object:
-    """Return what a restore applies: the stripped object, with a claim's binding and a custom resource's status."""
+    """Return what a restore applies: the stripped object, with a claim's binding and any status that is data."""
     result = strip_generated_fields(obj)
-    if "status" in obj and not is_status_rebuilt(kind):
+    if "status" in obj and (is_finished_job(obj) or not is_status_rebuilt(kind)):
         result["status"] = obj["status"]
     if is_claim(obj) and fields.text(obj, "spec", "volumeName"):
         # A claim without a class would get the default one, which its volume does not have.
@@ -326,7 +386,7 @@ def _without_token(secret: Object) -> Object:
     if labels := fields.mapping(metadata, "labels"):
         metadata["labels"] = _without(labels, (key for key in labels if key.startswith("kubernetes.io/legacy-token-")))
     return {
-        **secret,
+        **_without(secret, ("immutable",)),
         "metadata": metadata,
         "data": _without(fields.mapping(secret, "data"), ("token", "ca.crt", "namespace")),
     }
@@ -357,7 +417,7 @@ def _strip_volume(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     # The UID of the deleted claim keeps a released volume from being bound to a newer claim of the same name.
     if not isinstance(claim, dict) or _is_one_of(fields.at(obj, "status", "phase"), {"Released", "Failed"}):
         return spec
-    return {**spec, "claimRef": _without(claim, ("uid", "resourceVersion"))}
+    return {**spec, "claimRef": _without(claim, _REFERENCE_IDENTITY)}
 
 
 def _strip_job(_: Object, spec: dict[str, Any]) -> dict[str, Any]:
@@ -381,9 +441,29 @@ def _strip_pod(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
     return result if was_set_by_client(obj, "nodeName") else _without(result, ("nodeName",))
 
 
+def _strip_definition(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
+    return {**spec, "names": fields.mapping(obj, "status", "acceptedNames")} if _has_name_conflict(obj) else spec
+
+
+def _strip_snapshot(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
+    # With its claim as the source, the controller would take a new snapshot under the old name.
+    content = fields.text(obj, "status", "boundVolumeSnapshotContentName")
+    return {**spec, "source": {"volumeSnapshotContentName": content}} if content else spec
+
+
+def _strip_snapshot_content(obj: Object, spec: dict[str, Any]) -> dict[str, Any]:
+    # The controller deletes a snapshot whose reference has the UID of a missing object.
+    result = {**spec, "volumeSnapshotRef": _without(fields.mapping(spec, "volumeSnapshotRef"), _REFERENCE_IDENTITY)}
+    handle = fields.text(obj, "status", "snapshotHandle")
+    return {**result, "source": {"snapshotHandle": handle}} if handle else result
+
+
 _STRIP_RULES: Final[Mapping[str, Callable[[Object, dict[str, Any]], dict[str, Any]]]] = {
     "v1 PersistentVolumeClaim": _strip_claim,
     "v1 PersistentVolume": _strip_volume,
     "v1 Pod": _strip_pod,
     "batch/v1 Job": _strip_job,
+    "apiextensions.k8s.io/v1 CustomResourceDefinition": _strip_definition,
+    f"{SNAPSHOT_GROUP}/v1 VolumeSnapshot": _strip_snapshot,
+    f"{SNAPSHOT_GROUP}/v1 VolumeSnapshotContent": _strip_snapshot_content,
 }

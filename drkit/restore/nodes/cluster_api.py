@@ -5,6 +5,8 @@ The admin credentials are read over SSH and kept in memory only.
 
 from __future__ import annotations
 
+import json
+import shlex
 import threading
 import time
 from dataclasses import KW_ONLY, dataclass, replace
@@ -14,15 +16,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
-from drkit.cluster.kube import fields
+from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import is_port_open
 from drkit.common import process
-from drkit.common.errors import ClusterBusy, DrkitError, KubeUnreachable, RestoreFailed
+from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.text_format import join_host_port, join_truncated, printable
 from drkit.restore.nodes import install_k3s, stale_objects
+from drkit.restore.objects.readiness import PollBackoff
 from drkit.restore.objects.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
@@ -43,6 +46,8 @@ if TYPE_CHECKING:
 _CLEANUP_ROUNDS: Final = 5
 _NO_NETWORK: Final = "container runtime network not ready"
 _POLL_SECONDS: Final = 1.0
+_WEBHOOK_DOWN: Final = "failed calling webhook"
+_WEBHOOK_SECONDS: Final = 120.0
 _KUBE_SYSTEM: Final = "/api/v1/namespaces/kube-system"
 
 
@@ -191,18 +196,48 @@ def _list_objects(api: KubeApi, kind: Resource) -> list[Object]:
     return [{"apiVersion": kind.api_version, "kind": kind.kind, **item} for item in list_if_served(api, kind.path)]
 
 
-def resume_workloads(api: KubeApi) -> list[str]:
-    """Resume all suspended workloads, Jobs and CronJobs last, and return their names. Idempotent."""
-    order = sorted(stale_objects.SUSPENDABLE_KINDS, key=lambda kind: kind.kind in {"CronJob", "Job"})
-    resumed = []
-    for kind in order:
+@dataclass(frozen=True, kw_only=True)
+class RefusedWorkload:
+    """A workload that admission control keeps suspended, and the command that resumes it."""
+
+    name: str
+    reason: str
+    command: str
+
+
+def resume_workloads(api: KubeApi) -> tuple[list[str], list[RefusedWorkload]]:
+    """Resume all suspended workloads, Jobs and CronJobs last. Return their names, and the refused ones. Idempotent."""
+    resumed: list[str] = []
+    backoff = PollBackoff(_WEBHOOK_SECONDS)
+    while True:
+        refused = _resume_once(api, resumed)
+        # The backend of a webhook may be among the workloads that have just been resumed.
+        if backoff.has_expired() or not any(_WEBHOOK_DOWN in workload.reason for workload in refused):
+            return resumed, refused
+        backoff.wait()
+
+
+def _resume_once(api: KubeApi, resumed: list[str]) -> list[RefusedWorkload]:
+    refused = []
+    for kind in sorted(stale_objects.SUSPENDABLE_KINDS, key=lambda kind: kind.kind in {"CronJob", "Job"}):
         for workload in _list_objects(api, kind):
             is_owned = is_deployment_replica_set(workload)
             patch = unannotate_patch(workload) if is_owned else resume_patch(workload)
-            namespace, name = workload["metadata"]["namespace"], workload["metadata"]["name"]
-            if patch is not None and patch_if_exists(api, kind.object_path(namespace, name), patch) and not is_owned:
-                resumed.append(f"{kind.kind} {namespace}/{name}")
-    return resumed
+            namespace, name = fields.namespace(workload), fields.name(workload)
+            try:
+                if patch and patch_if_exists(api, kind.object_path(namespace, name), patch) and not is_owned:
+                    resumed.append(_describe(kind, workload))
+            except KubeRefused as error:
+                if error.status not in api_errors.DENIALS and _WEBHOOK_DOWN not in error.server_message:
+                    raise
+                argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
+                command, reason = shlex.join([*argv, json.dumps(patch)]), api_errors.describe_error(error)
+                refused.append(RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command))
+    return refused
+
+
+def _describe(kind: Resource, obj: Object) -> str:
+    return f"{kind.kind} {fields.qualified_name(obj)}"
 
 
 def set_labels(api: KubeApi, node: str, labels: Mapping[str, str]) -> None:

@@ -295,7 +295,9 @@ class NodeSteps:
         cluster_api.wait_for_nodes(self._admin_api.api(call), nodes, NODE_READY_SECONDS, network=network)
 
     def _resume_workloads(self, call: StepCall) -> dict[str, Any]:
-        resumed = cluster_api.resume_workloads(self._admin_api.api(call))
+        resumed, refused = cluster_api.resume_workloads(self._admin_api.api(call))
+        for workload in refused:
+            call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
         if self._context.plan.request.expires:
             # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
             return {"resumed": resumed}

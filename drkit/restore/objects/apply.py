@@ -59,7 +59,7 @@ def apply(
         stall_seconds: how long to retry transient errors without any progress.
         progress: called with the finished and total number of objects.
         in_use: the cluster is in use, so its schemas and Pod Security levels are never lifted.
-        defer_limits: leave quotas and limits to a later call, because more objects and pods will follow.
+        defer_limits: leave quotas, limits and policies to a later call, because more objects and pods will follow.
 
     Raises:
         ObjectsRefused: some objects were rejected, and all others were applied.
@@ -70,8 +70,9 @@ def apply(
     for phase in ApplyPhase:
         if phase is ApplyPhase.LIMITS:
             run.attach_owners()
-            if defer_limits:
-                continue
+        if defer_limits and phase.is_limit:
+            continue
+        if phase is ApplyPhase.LIMITS:
             run.await_controllers()
         elif phase is ApplyPhase.ADMISSION:
             run.check_webhook_backends()

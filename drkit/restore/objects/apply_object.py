@@ -159,11 +159,10 @@ class ObjectApplier:
             return ApplyResult(ApplyAction.SKIPPED, reason)
         if live is not None and live["metadata"].get("deletionTimestamp"):
             raise ApplyRejected("the existing object is being deleted", transient=True)
+        if restorable.is_finished_job(desired):
+            return self._restore_finished_job(entry, desired, live)
         if live is not None:
-            desired = keep_live_fields(self.api, entry, desired, live)
-            if "status" in desired and "status" in live and has_controller_status(live):
-                # Without a status subresource, applying the object would overwrite the controller's newer status.
-                desired = {**desired, "status": live["status"]}
+            desired = keep_live_fields(self.api, entry, _with_revoked_subjects(entry, desired, live), live)
             if desired == desired_state(entry.kind, live):
                 return ApplyResult(ApplyAction.UNCHANGED)
         try:
@@ -180,6 +179,17 @@ class ObjectApplier:
             if live is None:
                 raise
             return self._replace(entry, path, desired, live, error)
+
+    def _restore_finished_job(self, entry: ObjectEntry, desired: Object, live: Object | None) -> ApplyResult:
+        """Keep the Job suspended until it has its final status, so that it never runs. Leave a later run alone."""
+        job = {key: value for key, value in desired.items() if key != "status"}
+        if live is not None and not fields.at(live, "spec", "suspend"):
+            return ApplyResult(ApplyAction.UNCHANGED)
+        if live is None or not restorable.is_finished_job(live):
+            self._write(entry.path, {**job, "spec": {**job["spec"], "suspend": True}})
+            self.api.patch(f"{entry.path}/status", {"status": _with_interim_condition(desired["status"])})
+        self._write(entry.path, job)
+        return ApplyResult(ApplyAction.APPLIED)
 
     def _apply(self, entry: ObjectEntry, path: str, desired: Object, live: Object | None) -> ApplyResult:
         try:
@@ -209,7 +219,7 @@ class ObjectApplier:
             exists = get_if_exists(self.api, path) is not None
             written = self.api.patch(path, desired) if exists else self.api.create(path.rpartition("/")[0], desired)
         status = desired.get("status")
-        if not status or status == written.get("status") or has_controller_status(written):
+        if status is None or status == written.get("status") or has_controller_status(written):
             return written
         try:
             return self.api.patch(f"{path}/status", {"status": status})
@@ -236,6 +246,17 @@ class ObjectApplier:
             process.pause(_POLL_SECONDS)
         self._write(path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)
+
+
+def _with_interim_condition(status: Object) -> Object:
+    """Add the condition that Kubernetes requires before a Job's final one. Versions before 1.31 did not record it."""
+    conditions = {fields.text(condition, "type"): condition for condition in status["conditions"]}
+    interim = {
+        name: {**conditions[final], "type": name}
+        for final, name in (("Complete", "SuccessCriteriaMet"), ("Failed", "FailureTarget"))
+        if final in conditions
+    }
+    return {**status, "conditions": list((interim | conditions).values())}
 
 
 def has_controller_status(live: Object) -> bool:
@@ -283,14 +304,26 @@ def without_refused_fields(desired: Object, error: KubeRefused) -> Object:
     return result
 
 
+def _with_revoked_subjects(entry: ObjectEntry, desired: Object, live: Object) -> Object:
+    """State that a binding has no subjects. The API omits an empty list, and apply leaves omitted fields alone."""
+    is_granted = entry.kind.group == "rbac.authorization.k8s.io" and live.get("subjects")
+    return {"subjects": [], **desired} if is_granted else desired
+
+
 def keep_live_fields(api: KubeApi, entry: ObjectEntry, desired: Object, live: Object) -> Object:
     """Return ``desired`` with the fields of the existing object that must not change, above all volume bindings.
 
     Taking a volume from its claim could make the provisioner delete it. A retained volume that its claim has released
     since the backup is reserved for that claim again.
     """
+    if "status" in desired and "status" in live and has_controller_status(live):
+        # Without a status subresource, applying the object would overwrite the controller's newer status.
+        desired = {**desired, "status": live["status"]}
     spec = fields.mapping(live, "spec")
-    if entry.kind.kind == "Pod" and not spec.get("priorityClassName"):  # an earlier attempt may have dropped it
+    if spec and entry.kind.group in {"coordination.k8s.io", restorable.SNAPSHOT_GROUP}:  # the holder, or the binding
+        return {**desired, "spec": spec}
+    if (entry.kind.group, entry.kind.kind) == ("", "Pod") and not spec.get("priorityClassName"):
+        # An earlier attempt may have dropped it.
         return {**desired, "spec": {key: value for key, value in desired["spec"].items() if key != "priorityClassName"}}
     if restorable.is_claim(desired) and spec.get("volumeName"):
         binding = {key: spec.get(key) for key in ("volumeName", "storageClassName", "dataSource", "dataSourceRef")}
@@ -327,7 +360,10 @@ def exemption_patches(restriction: Object) -> tuple[Object, Object]:
         # Removed rather than overwritten: after a crash, applying the Namespace again reinstates it.
         return {"metadata": {"labels": {label: None}}}, {"metadata": {"labels": {label: level}}}
     versions = fields.items(restriction, "spec", "versions")
-    relaxed = [{**version, "schema": _PERMISSIVE_SCHEMA, "selectableFields": []} for version in versions]
+    relaxed = copy.deepcopy(versions)
+    for version in relaxed:
+        version.update(schema=_PERMISSIVE_SCHEMA, selectableFields=[])
+        fields.mapping(version, "subresources").pop("scale", None)  # it validates the number of replicas
     return {"spec": {"versions": relaxed}}, {"spec": {"versions": versions}}
 
 

@@ -9,6 +9,7 @@ A rehearsal must not run scheduled jobs, request certificates, write to backups 
 - Hetzner's cloud controller runs with load balancers and routes disabled.
 - Custom resources get no status, because it may identify external resources of the live cluster.
 - Volumes are dropped unless they are node-local, because claiming one would attach it to the rehearsal.
+- Volume snapshots are dropped, because they would be deleted with the rehearsal.
 - Hetzner's CSI driver labels new volumes, so that they are deleted with the rehearsal.
 - Inside the live cluster, ingresses and routes are dropped, and Services lose load balancers and external IPs.
 """
@@ -127,7 +128,8 @@ class RehearsalFilter:
         group, kind = str(obj.get("apiVersion", "")).rpartition("/")[0], obj.get("kind")
         if self._is_excluded(group, kind, obj):
             return None
-        obj = unbind_claim({key: value for key, value in obj.items() if key != "status"})
+        if not restorable.is_finished_job(obj):  # without its status, it would run again
+            obj = unbind_claim({key: value for key, value in obj.items() if key != "status"})
         if group == "batch" and kind == "CronJob":
             return _with_spec(obj, {**_spec(obj), "suspend": True})
         if group == _CNPG_GROUP and kind == "Cluster":
@@ -174,7 +176,13 @@ class RehearsalFilter:
                 # The objects that the chart installed are in the backup too, and are filtered individually.
                 return matches_name(_spec(obj).get("chart"), DEFERRED_CONTROLLERS + _CLOUD_CONTROLLER + _CSI_DRIVER)
             case _:
-                return group == _ACME_GROUP
+                return group == _ACME_GROUP or _is_snapshot(obj)
+
+
+def _is_snapshot(obj: Object) -> bool:
+    """Return whether deleting a copy of this object could delete the original's volume snapshot."""
+    group = fields.text(obj, "apiVersion").partition("/")[0]
+    return group == restorable.SNAPSHOT_GROUP and obj.get("kind") != "VolumeSnapshotClass"
 
 
 def find_backup_secrets(objects: Iterable[Object]) -> frozenset[NamespacedName]:
@@ -317,6 +325,9 @@ def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> It
     """Yield all objects with their namespaces renamed. A copy never gets the original's volume or status."""
     for kind, obj in objects:
         if kind.kind == "PersistentVolume" and fields.text(obj, "spec", "claimRef", "namespace") in names:
+            continue
+        snapshot_namespace = fields.namespace(obj) or fields.text(obj, "spec", "volumeSnapshotRef", "namespace")
+        if snapshot_namespace in names and _is_snapshot(obj):
             continue
         renamed = rename_in_object(obj, names)
         if fields.namespace(obj) in names:

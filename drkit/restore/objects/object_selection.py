@@ -220,16 +220,23 @@ class _Relations:
                 namespace, name = (fields.text(obj, "spec", "claimRef", key) for key in ("namespace", "name"))
                 if ("PersistentVolumeClaim", namespace, name) in self._skipped:
                     return replace(entry, skipped_by=SkipRule.UNCLAIMED_VOLUME)
-            case "apps", "ReplicaSet" if self._paused & self._replica_set_owners.get(entry, set()):
+        return replace(entry, skipped_by="") if entry.skipped_by and self._is_needed(entry) else entry
+
+    def _is_needed(self, entry: ObjectEntry) -> bool:
+        """Return whether an object that has no manifest in the export is restored from its raw form."""
+        match entry.kind.group, entry.kind.kind:
+            case "apps", "ReplicaSet":
                 # A paused Deployment scales its ReplicaSets, but never creates one.
-                return replace(entry, skipped_by="")
+                return bool(self._paused & self._replica_set_owners.get(entry, set()))
+            case "batch", "Job":
+                # Pods wait for finished Jobs, and a GitOps controller would run a missing one again.
+                return entry.skipped_by == SkipRule.FINISHED
             case "", "Endpoints" if entry.skipped_by == SkipRule.OWNER_GENERATED:
                 # They keep the controller's label after the user has removed the Service's selector.
                 key = "Service", entry.namespace, entry.name
                 service = None if key in self._skipped else self._objects.get(key)
-                if service and not fields.at(service, "spec", "selector"):
-                    return replace(entry, skipped_by="")
-        return entry
+                return bool(service) and not fields.at(service, "spec", "selector")
+        return False
 
 
 def _require_name(kind: Resource, obj: Object) -> tuple[str, str]:

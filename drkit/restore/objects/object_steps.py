@@ -272,9 +272,7 @@ class ObjectSteps:
         refused = {entry: reason for entry in objects.entries if (reason := refusal(entry.selector))}
         withheld = {entry: reason for entry, reason in refused.items() if self._would_start_empty(api, entry)}
         entries = [
-            entry
-            for entry in objects.entries
-            if entry.phase is ApplyPhase.LIMITS or (entry in refused and entry not in withheld)
+            entry for entry in objects.entries if entry.phase.is_limit or (entry in refused and entry not in withheld)
         ]
         if not entries:
             return withheld

@@ -1,7 +1,6 @@
 """Compare a cluster with the raw export, kind by kind, and report the result.
 
-Every object and field that differs is either explained by a named rule (docs/guides/objects.md) or reported. The rules
-are deliberately not derived from the code that strips fields, so that a field that is stripped by mistake is reported.
+Every object and field that differs is either explained by a named rule (``difference_rules``) or reported.
 Extra objects are not errors, since a new cluster creates objects of its own.
 """
 
@@ -12,27 +11,27 @@ import shlex
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, get_if_exists
+from drkit.cluster.kube.api import DRKIT_LABELS, get_if_exists, list_if_served
 from drkit.cluster.manifests import export, object_diff
 from drkit.cluster.manifests.export import kind_directory
 from drkit.cluster.manifests.restorable import (
     SKIPPED_KINDS,
     SkipRule,
+    has_unknown_operator,
     is_account_token,
-    is_status_rebuilt,
-    stores_on_nodes,
-    was_set_by_client,
+    is_finished_job,
 )
 from drkit.common.errors import KubeRefused
 from drkit.common.text_format import join_truncated
 from drkit.points.partial_manifests import unreadable_kinds
 from drkit.restore.objects import readiness
-from drkit.restore.objects.apply_object import has_controller_status, with_type_meta
+from drkit.restore.objects.apply_object import with_type_meta
+from drkit.restore.objects.difference_rules import ObjectPair, explain_difference, find_losses
 from drkit.restore.objects.object_selection import MANIFESTS_SOURCE, managed_reason
-from drkit.restore.objects.suspend_workloads import is_finished
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 
 if TYPE_CHECKING:
@@ -74,7 +73,7 @@ class KindVerification:
         excluded: how many of those were excluded.
         found: how many of those exist in the cluster.
         managed: cluster-managed objects that are missing or differ.
-        omitted: objects that were skipped and that nothing has replaced, each with the reason.
+        omitted: objects, pods and revisions that were skipped and that nothing has replaced, each with the reason.
         explained: the number of objects to which each rule applied.
     """
 
@@ -129,7 +128,11 @@ def verify_objects(
         entries.setdefault(entry.kind, []).append(entry)
     served = {(resource.group, resource.plural): resource for resource in api.discover().resources}
     comparison = ObjectComparison(
-        expected, transform, readiness.read_k3s_components(api), _find_expired_jobs(api, expected)
+        expected,
+        transform,
+        readiness.read_k3s_components(api),
+        _find_expired_jobs(api, expected),
+        cache(partial(_list_events, api)),
     )
     results = []
     for kind in sorted(entries, key=lambda kind: (kind.group, kind.plural)):
@@ -144,6 +147,12 @@ def verify_objects(
         else:
             results.append(comparison.compare(kind, entries[kind], ()))
     return ObjectVerification(tuple(results))
+
+
+def _list_events(api: KubeApi, namespace: str) -> list[Object]:
+    with suppress(KubeRefused):  # it would count all objects of the kind that is being compared as missing
+        return list(list_if_served(api, f"/api/v1/namespaces/{namespace}/events"))
+    return []
 
 
 def _find_expired_jobs(api: KubeApi, objects: SpooledObjects) -> set[str]:
@@ -173,8 +182,14 @@ class ObjectComparison:
     """Compares spooled objects with live ones. ``expired`` has the old UIDs of Jobs that their TTL removed."""
 
     def __init__(
-        self, objects: SpooledObjects, transform: Transform, components: K3sComponents, expired: Collection[str] = ()
+        self,
+        objects: SpooledObjects,
+        transform: Transform,
+        components: K3sComponents,
+        expired: Collection[str] = (),
+        list_events: Callable[[str], Iterable[Object]] = lambda _: (),
     ) -> None:
+        self._list_events = list_events
         self._objects, self._transform, self._components, self._expired = objects, transform, components, expired
         self._lost_volumes = {entry.name for entry in objects.skipped if entry.skipped_by == SkipRule.LOST_VOLUME}
 
@@ -227,6 +242,8 @@ class ObjectComparison:
         if not has_lost_edits and managed_reason(entry.kind, requested, live, self._components):
             findings.managed.append(name)
             findings.explained[CLUSTER_MANAGED] += 1
+        elif change is None and is_finished_job(requested):  # operators and hooks clean these up
+            findings.omitted.append(f"{name} (it had finished)")
         elif change is None:
             findings.missing.append(name)
         else:
@@ -243,7 +260,9 @@ class ObjectComparison:
         match entry.skipped_by:
             case SkipRule.BEING_DELETED:
                 return "it was being deleted"
-            case SkipRule.OWNER_GENERATED if entry.kind.kind not in _SHORT_LIVED_KINDS:
+            case SkipRule.NAME_CONFLICT:
+                return "it was never served, because another CRD has one of its names"
+            case SkipRule.OWNER_GENERATED if entry.kind.kind not in _SHORT_LIVED_KINDS or self._is_named_pod(entry):
                 return "its owner has not recreated it"
             case SkipRule.OWNER_GENERATED if entry.kind.kind == "Job" and _is_manual_run(self._objects.load_raw(entry)):
                 return "a manual run of a CronJob that had not finished"
@@ -253,11 +272,20 @@ class ObjectComparison:
                     return f"its claim gets a new volume; the old one is {handle or entry.name}"
         return ""
 
+    def _is_named_pod(self, entry: ObjectEntry) -> bool:
+        """Return whether an operator ran this pod under a fixed name. It may have created the pod only once."""
+        if entry.kind.kind != "Pod":
+            return False
+        pod = self._objects.load_raw(entry)
+        has_ended = fields.text(pod, "status", "phase") in {"Succeeded", "Failed"}
+        return has_unknown_operator(pod) and not has_ended and not fields.text(pod, "metadata", "generateName")
+
     def _unexplained(
         self, entry: ObjectEntry, requested: Object, live: Object, findings: _Findings
     ) -> ObjectChange | None:
         kind = entry.kind
         pair = ObjectPair(kind, self._objects.load_raw(entry), live, self._lost_volumes)
+        findings.omitted += find_losses(pair, self._list_events)
         changes = _changed_fields(kind, pair.old, live)
         rules = {change.path: explain_difference(pair, change.path) for change in changes}
         if not all(rules.values()):
@@ -279,7 +307,7 @@ class ObjectComparison:
 def _is_manual_run(job: Object) -> bool:
     is_manual = fields.text(job, "metadata", "annotations", "cronjob.kubernetes.io/instantiate") == "manual"
     is_backup = DRKIT_LABELS.items() <= fields.labels(fields.mapping(job, "spec", "template")).items()
-    return is_manual and not is_finished(job) and not is_backup
+    return is_manual and not is_finished_job(job) and not is_backup
 
 
 def _changed_fields(kind: Resource, old: Object, new: Object) -> tuple[FieldChange, ...]:
@@ -294,117 +322,6 @@ def _changed_fields(kind: Resource, old: Object, new: Object) -> tuple[FieldChan
 def qualified_name(namespace: str, name: str) -> str:
     """Return ``NAMESPACE/NAME``, or ``NAME`` for a cluster-scoped object."""
     return f"{namespace}/{name}" if namespace else name
-
-
-@dataclass(frozen=True)
-class ObjectPair:
-    """One object as exported and as restored. ``lost_volumes`` names the volumes that were on the old nodes."""
-
-    kind: Resource
-    old: Object
-    new: Object
-    lost_volumes: Collection[str] = ()
-
-
-@dataclass(frozen=True)
-class DifferenceRule:
-    """Explains the fields at or below ``paths`` in objects of ``kinds``. Both are regular expressions."""
-
-    name: str
-    kinds: str
-    paths: str
-    condition: Callable[[ObjectPair], object] = lambda _: True
-
-
-def _metadata_keys(pattern: str) -> str:
-    return rf'metadata\.(annotations|labels)\["({pattern})"\]'
-
-
-def _needs_new_volume(pair: ObjectPair) -> bool:
-    volume = fields.text(pair.old, "spec", "volumeName")
-    provisioner = fields.text(pair.old, "metadata", "annotations", "volume.kubernetes.io/storage-provisioner")
-    return not volume or volume in pair.lost_volumes or stores_on_nodes(provisioner)
-
-
-def _was_assigned(key: str) -> Callable[[ObjectPair], bool]:
-    return lambda pair: not was_set_by_client(pair.old, key) and fields.at(pair.old, "spec", key) != "None"
-
-
-FIELD_RULES: Final = (
-    DifferenceRule(
-        "object-identity",
-        ".*",
-        r"metadata\.(uid|resourceVersion|generation|creationTimestamp|selfLink|ownerReferences\[.*\]\.uid)",
-    ),
-    DifferenceRule(
-        "observed-status", ".*", "status", lambda pair: is_status_rebuilt(pair.kind) or has_controller_status(pair.new)
-    ),
-    DifferenceRule(
-        "rollout-revision",
-        "Deployment|ReplicaSet|DaemonSet",
-        _metadata_keys("deployment.kubernetes.io/revision|deprecated.daemonset.template.generation"),
-    ),
-    DifferenceRule("job-selector", "Job", r'.*[lL]abels(\.controller-uid|\["batch.kubernetes.io/controller-uid"\])'),
-    DifferenceRule("assigned-address", "Service", r"spec\.clusterIPs?", _was_assigned("clusterIP")),
-    DifferenceRule(
-        "assigned-address",
-        "Service",
-        r"spec\.ports\[.*\]\.nodePort",
-        lambda pair: (
-            fields.at(pair.old, "spec", "type") == "LoadBalancer" and not was_set_by_client(pair.old, "nodePort")
-        ),
-    ),
-    DifferenceRule("assigned-address", "Service", r"spec\.healthCheckNodePort", _was_assigned("healthCheckNodePort")),
-    DifferenceRule("pod-placement", "Pod", r"spec\.nodeName", _was_assigned("nodeName")),
-    DifferenceRule(
-        "reissued-token",
-        "Secret",
-        r'data(\.token|\.namespace|\["ca.crt"\])|'
-        + _metadata_keys("kubernetes.io/(service-account.uid|legacy-token-.*)"),
-        lambda pair: is_account_token(pair.old) and fields.text(pair.new, "data", "token"),
-    ),
-    DifferenceRule(
-        "binding-record",
-        "PersistentVolume(Claim)?",
-        _metadata_keys(
-            r"(pv|volume|volume.beta).kubernetes.io/(bind-completed|bound-by-controller|selected-node|storage-provisioner)"
-        ),
-    ),
-    DifferenceRule(
-        "binding-record",
-        "PersistentVolume",
-        r"spec\.claimRef\.(uid|resourceVersion|kind|apiVersion)",
-        lambda pair: fields.text(pair.old, "status", "phase") not in {"Released", "Failed"},
-    ),
-    DifferenceRule(
-        "binding-record",
-        "PersistentVolumeClaim",
-        r"spec\.storageClassName",
-        lambda pair: not any(fields.text(obj, "spec", "storageClassName") for obj in (pair.old, pair.new)),
-    ),
-    DifferenceRule(
-        "new-volume", "PersistentVolumeClaim", r"spec\.(volumeName|dataSource|dataSourceRef)", _needs_new_volume
-    ),
-    DifferenceRule(
-        "node-addresses",
-        "ConfigMap",
-        r"data\.NodeHosts",
-        lambda pair: fields.qualified_name(pair.old) == "kube-system/coredns",
-    ),
-    DifferenceRule("aggregated-role", "ClusterRole", "rules", lambda pair: pair.old.get("aggregationRule")),
-)
-
-
-def explain_difference(pair: ObjectPair, path: str) -> str:
-    """Return the name of the rule that explains a differing field, or an empty string."""
-    for rule in FIELD_RULES:
-        if (
-            re.fullmatch(rule.kinds, pair.kind.kind)
-            and re.match(rf"({rule.paths})($|[.\[])", path)
-            and rule.condition(pair)
-        ):
-            return rule.name
-    return ""
 
 
 def report_applied(call: StepCall, objects: SpooledObjects, summary: ApplySummary) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.manifests.restorable import is_finished_job
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -168,11 +169,6 @@ def apply_merge_patch(into: Object, patch: Object) -> Object:
     return into
 
 
-def is_finished(job: Object) -> bool:
-    """Return whether a Job has completed or failed."""
-    return fields.has_condition(job, "Complete") or fields.has_condition(job, "Failed")
-
-
 @dataclass(frozen=True)
 class WorkloadSelection:
     """The workloads to suspend.
@@ -201,7 +197,7 @@ def select_workloads(objects: Iterable[Object], needs_data: Collection[ObjectIde
         or is_deferred_controller(obj)
     }
     selected = [obj for obj in candidates if object_identity(obj) in roots or controller_identity(obj) in roots]
-    running = [obj for obj in selected if obj["kind"] != "Job" or not is_finished(obj)]
+    running = [obj for obj in selected if not is_finished_job(obj)]
     return WorkloadSelection(
         tuple(obj for obj in running if not is_deployment_replica_set(obj)),
         tuple(obj for obj in running if is_deployment_replica_set(obj)),

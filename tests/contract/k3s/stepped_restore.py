@@ -290,7 +290,7 @@ class SteppedRestore:
 
     def release(self, host: Host) -> None:
         """Resume the suspended workloads and manifests."""
-        cluster_api.resume_workloads(self.access(host))
+        assert not cluster_api.resume_workloads(self.access(host))[1]
         install_k3s.remove_skip_files(host, self.files[self.first.name].settings, SKIP_FILE_CONTENT)
 
     @property

@@ -146,6 +146,7 @@ def test_stripping_accepts_any_object_and_is_idempotent(kind: str, rest: dict[st
         ("storage.k8s.io", "csinodes"),
         ("storage.k8s.io", "volumeattachments"),
         ("k3s.cattle.io", "addons"),
+        ("cilium.io", "ciliumendpoints"),
     ],
 )
 def test_cluster_managed_kinds_are_skipped(group: str, plural: str) -> None:
@@ -203,6 +204,12 @@ def _owned(*, controller: bool) -> dict[str, Any]:
             "jobs",
             _object("batch/v1", "Job", status={"conditions": [{"type": "Complete", "status": "True"}]}),
             _object("batch/v1", "Job", status={"active": 1}),
+        ),
+        (
+            "coordination.k8s.io",
+            "leases",
+            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm-controller"}]}),
+            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm"}]}),
         ),
         (
             "helm.cattle.io",

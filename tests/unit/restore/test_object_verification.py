@@ -9,18 +9,16 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.manifests import restorable
+from drkit.restore.objects.difference_rules import FIELD_RULES, ObjectPair, explain_difference
 from drkit.restore.objects.isolation import RehearsalFilter, rename_in_objects
 from drkit.restore.objects.object_selection import K3sComponents, spool_objects
 from drkit.restore.objects.object_verification import (
     CLUSTER_MANAGED,
     EXPIRED,
-    FIELD_RULES,
     REQUESTED,
     KindVerification,
     ObjectComparison,
-    ObjectPair,
     ObjectVerification,
-    explain_difference,
 )
 from tests.contract.api_server import CONFIG_MAPS, resource
 
@@ -91,8 +89,20 @@ def test_field_that_is_stripped_by_mistake_is_reported(monkeypatch: pytest.Monke
     assert [field.path for field in change.fields] == ["data.a"]
 
 
+def test_finished_job_that_was_cleaned_up_is_named_but_not_missing() -> None:
+    jobs, status = resource("jobs", "Job", "batch"), {"conditions": [{"type": "Complete", "status": "True"}]}
+    job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "hook", "namespace": "one"}, "status": status}
+    with spool_objects([(jobs, job)]) as objects:
+        result = ObjectComparison(objects, lambda obj: obj, K3sComponents()).compare(jobs, objects.entries, ())
+    assert (result.missing, result.omitted) == ((), ("one/hook (it had finished)",))
+
+
 def written(managed: Object) -> Object:
     return {"metadata": {"managedFields": [{"manager": "client", "fieldsV1": managed}]}}
+
+
+def snapshot(handle: str) -> Object:
+    return {"spec": {"source": {"snapshotHandle": handle}}, "status": {"snapshotHandle": "monday"}}
 
 
 TOKEN = {"kind": "Secret", "type": "kubernetes.io/service-account-token"}
@@ -121,6 +131,10 @@ DIFFERENCES: list[tuple[str, str, Object, str]] = [
     ("PersistentVolumeClaim", "spec.volumeName", {"spec": {"volumeName": "retained"}}, ""),
     ("ClusterRole", "rules[0].verbs[0]", {"aggregationRule": {"clusterRoleSelectors": []}}, "aggregated-role"),
     ("ClusterRole", "rules[0].verbs[0]", {}, ""),
+    ("VolumeSnapshotContent", "spec.source.volumeHandle", snapshot("monday"), "existing-snapshot"),
+    ("VolumeSnapshotContent", "spec.source.volumeHandle", snapshot("friday"), ""),
+    ("Lease", "spec.holderIdentity", {"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}}, "lease-holder"),
+    ("Lease", "spec.holderIdentity", {}, ""),
     ("ConfigMap", "data.NodeHosts", {"metadata": {"namespace": "kube-system", "name": "coredns"}}, "node-addresses"),
     ("ConfigMap", "data.NodeHosts", {"metadata": {"namespace": "shop", "name": "coredns"}}, ""),
 ]

@@ -284,11 +284,19 @@ def test_resuming_restores_suspended_workloads(api_server: MemoryApi) -> None:
     assert (web["spec"]["replicas"], SUSPENDED_ANNOTATION in web["metadata"]["annotations"]) == (0, True)
     (replica_set,) = api_server.objects[REPLICA_SETS.path]
     replica_set["metadata"]["annotations"] = dict(web["metadata"]["annotations"])  # as the Deployment controller does
-    assert cluster_api.resume_workloads(api) == ["Deployment app/web", "CronJob app/nightly"]
+    assert cluster_api.resume_workloads(api) == (["Deployment app/web", "CronJob app/nightly"], [])
     assert (web["spec"]["replicas"], web["metadata"].get("annotations")) == (2, None)
     assert not replica_set["metadata"]["annotations"]
     assert api_server.objects[CRON_JOBS.path][0]["spec"] == {"suspend": False}
-    assert cluster_api.resume_workloads(api) == []
+    assert cluster_api.resume_workloads(api) == ([], [])
+
+
+def test_resuming_waits_for_a_webhook(api_server: MemoryApi) -> None:
+    api = connect(api_server.access)
+    cluster_api.remove_stale_objects(api, SKIP_DB_CLAIM)
+    api_server.fail("deployments/web[?]", status=500, times=2, body=b'{"message": "failed calling webhook"}')
+    resumed, refused = cluster_api.resume_workloads(api)
+    assert (set(resumed), refused) == ({"Deployment app/web", "CronJob app/nightly"}, [])
 
 
 def test_freshly_initialized_cluster_is_not_mistaken_for_the_restored_one(api_server: MemoryApi) -> None:

@@ -115,7 +115,9 @@ def test_cronjobs_poolers_database_clients_and_external_dns_are_suspended() -> N
     objects = [
         make_object("CronJob", "nightly"),
         owned(make_object("Job", "nightly-1"), "CronJob", "nightly", "batch/v1"),
-        owned(make_object("Job", "nightly-0", status=completed), "CronJob", "nightly", "batch/v1"),
+        owned(
+            make_object("Job", "nightly-0", apiVersion="batch/v1", status=completed), "CronJob", "nightly", "batch/v1"
+        ),
         make_object("Job", "migrate"),
         make_object("Job", "other"),
         make_object("Deployment", "web"),
