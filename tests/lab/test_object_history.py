@@ -63,13 +63,20 @@ def pods_of(cluster: Plane, job: str, namespace: str = "shop") -> list[Object]:
     return [pod for pod in pods if fields.labels(pod).get("job-name") == job]
 
 
+def await_condition(cluster: Plane, path: str, name: str, status: str = "True") -> None:
+    def conditions() -> dict[str, str]:
+        return {item["type"]: item["status"] for item in fields.items(cluster.api.get(path), "status", "conditions")}
+
+    until(lambda: conditions().get(name) == status, every=0.2)
+
+
 def add_jobs(cluster: Plane) -> None:
     for name, phase, completions in (("done", "Succeeded", 1), ("failed", "Failed", 1), ("half", "Succeeded", 2)):
         create(cluster, JOBS, name, spec={**JOB, "completions": completions})
         await_field(cluster, f"{JOBS}/{name}", "status.active", 1)
         cluster.api.patch(f"{SHOP}/pods/{fields.name(pods_of(cluster, name)[0])}/status", {"status": {"phase": phase}})
-    cluster.kubectl("-n", "shop", "wait", "--for=condition=Complete", "job/done")
-    cluster.kubectl("-n", "shop", "wait", "--for=condition=Failed", "job/failed")
+    await_condition(cluster, f"{JOBS}/done", "Complete")
+    await_condition(cluster, f"{JOBS}/failed", "Failed")
     await_field(cluster, f"{JOBS}/half", "status.succeeded", 1)
 
 
@@ -115,8 +122,7 @@ def add_custom_resource(cluster: Plane, path: str, kind: str, spec: Object, stat
     }
     approval = {"annotations": {"api-approved.kubernetes.io": "unapproved"}}
     create(cluster, DEFINITIONS, f"{plural}.{group}", approval, spec=definition)
-    await_field(cluster, f"{DEFINITIONS}/{plural}.{group}", "status.acceptedNames.kind", kind)
-    cluster.kubectl("wait", "--for=condition=Established", f"crd/{plural}.{group}")
+    await_condition(cluster, f"{DEFINITIONS}/{plural}.{group}", "Established")
     create(cluster, path, "a", apiVersion=f"{group}/v1", kind=kind, spec=spec)
     return cluster.api.patch(f"{path}/a/status", {"status": status})
 
@@ -134,7 +140,7 @@ def add_changed_definitions(cluster: Plane) -> None:
     names = {"kind": "Omega", "plural": "betas"}
     create(cluster, DEFINITIONS, "betas.example.com", spec={**omega, "names": names})
     for plural in ("alphas", "betas"):
-        cluster.kubectl("wait", "--for=condition=NamesAccepted=False", f"crd/{plural}.example.com")
+        await_condition(cluster, f"{DEFINITIONS}/{plural}.example.com", "NamesAccepted", "False")
 
 
 def add_storage(cluster: Plane) -> None:
@@ -189,7 +195,7 @@ def new_cluster(exported: Exported) -> Iterator[Plane]:
     ],
 )
 def test_field_is_restored(new_cluster: Plane, path: str, field: str, expected: object) -> None:
-    until(lambda: fields.at(new_cluster.api.get(path), *field.split(".")) == expected, seconds=15, every=0.2)
+    until(lambda: fields.at(new_cluster.api.get(path), *field.split(".")) == expected, every=0.2)
 
 
 def test_comparison_names_what_the_controllers_cannot_recreate(exported: Exported, new_cluster: Plane) -> None:
@@ -210,7 +216,7 @@ def test_comparison_names_what_the_controllers_cannot_recreate(exported: Exporte
             kinds = verify_objects(new_cluster.api, objects).kinds
             return {(kind.kind, text.partition(" (")[0]): text for kind in kinds for text in kind.omitted}
 
-        until(lambda: omitted().keys() >= expected, seconds=30, every=0.5)
+        until(lambda: omitted().keys() >= expected, every=0.5)
         assert omitted().keys() == expected
         assert 'serviceaccount "removed" not found' in omitted()["apps/statefulsets", "the pods of shop/orphan"]
         comparison = verify_objects(new_cluster.api, objects)

@@ -236,7 +236,9 @@ def _skip_job(obj: Object, _: Mapping[str, Any]) -> str:
     return SkipRule.FINISHED if is_finished_job(obj) else ""
 
 
-def _skip_lease(_: Object, metadata: Mapping[str, Any]) -> str:
+def _skip_lease(obj: Object, metadata: Mapping[str, Any]) -> str:
+    if not fields.text(obj, "spec", "renewTime"):  # no process uses it as a lock
+        return ""
     # A chart declares a Lease if its controller is not allowed to create one.
     is_declared = _LAST_APPLIED in fields.mapping(metadata, "annotations") or any(
         fields.text(entry, "operation") == "Apply" or re.fullmatch("helm|kubectl.*", fields.text(entry, "manager"))

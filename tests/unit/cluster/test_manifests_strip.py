@@ -142,7 +142,6 @@ def test_stripping_accepts_any_object_and_is_idempotent(kind: str, rest: dict[st
         ("", "events"),
         ("events.k8s.io", "events"),
         ("", "nodes"),
-        ("coordination.k8s.io", "leases"),
         ("storage.k8s.io", "csinodes"),
         ("storage.k8s.io", "volumeattachments"),
         ("k3s.cattle.io", "addons"),
@@ -152,6 +151,9 @@ def test_stripping_accepts_any_object_and_is_idempotent(kind: str, rest: dict[st
 def test_cluster_managed_kinds_are_skipped(group: str, plural: str) -> None:
     assert _reason(group, plural, _object("v1", "Kind"))
     assert not _reason("example.com", plural, _object("example.com/v1", "Kind"))
+
+
+HELD = {"renewTime": "2026-01-01T00:00:00.000000Z"}
 
 
 def _owned(*, controller: bool) -> dict[str, Any]:
@@ -208,8 +210,8 @@ def _owned(*, controller: bool) -> dict[str, Any]:
         (
             "coordination.k8s.io",
             "leases",
-            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm-controller"}]}),
-            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm"}]}),
+            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm-controller"}]}, spec=HELD),
+            _object("coordination.k8s.io/v1", "Lease", {"managedFields": [{"manager": "helm"}]}, spec=HELD),
         ),
         (
             "helm.cattle.io",
