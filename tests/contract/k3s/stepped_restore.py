@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from drkit.backup.sources.source import Source
     from drkit.cluster.kube.api import KubeClient
     from drkit.cluster.nodes.node import Node as Host
+    from drkit.common.source_details import SourceDetails
     from drkit.vault.vault import Vault
     from tests.contract.k3s.nodes import Node
 
@@ -114,7 +115,7 @@ class DirectoryVault:
                 digest.update(block)
                 size += len(block)
             stream.finish()
-            details = stream.details()
+            details = cast("SourceDetails", stream.details())
         return SourceEntry(
             name=source.name,
             kind=source.kind,
@@ -326,7 +327,7 @@ def run_and_kill(file: Path, step: str, seconds: float) -> None:
     argv = [sys.executable, "-m", "tests.contract.k3s.stepped_restore", str(file), step]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
-        assert child.stdout.readline() == b"begun\n"
+        assert child.stdout.readline() == b"started\n"
         try:
             child.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -337,7 +338,7 @@ def main() -> None:
     """Run one step of the restore described in a JSON file."""
     work = SteppedRestore(**json.loads(Path(sys.argv[1]).read_text()))
     _ = work.files
-    sys.stdout.write("begun\n")
+    sys.stdout.write("started\n")
     sys.stdout.flush()
     started = time.monotonic()
     work.run(sys.argv[2])
