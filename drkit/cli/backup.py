@@ -60,7 +60,7 @@ def backup(
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Back up the cluster and seal a signed recovery point."""
+    """Back up the cluster or database as a signed recovery point."""
     from drkit.common.config.loader import find_config, load_config
 
     config = load_config(find_config(config_file))

@@ -71,11 +71,11 @@ def export(
         for path in (result.bundle, result.printable):
             if path is not None:
                 print(f"written: {printable(str(path))}")
-        print(f"{len(result.items)} items for {len(result.recipients)} recipients; SHA-256 {result.sha256}")
+        print(f"items: {len(result.items)}, recipients: {len(result.recipients)}, SHA-256: {result.sha256}")
         for missing in result.missing:
             print(f"NOT INCLUDED: {printable(missing.name)}: {printable(missing.reason)}")
-        print("move the bundle off this machine, and keep the identity in a different place")
-        print("test that the bundle opens the vaults: drkit keys check --identity FILE")
+        print("next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY")
+        print("then move the bundle and the private key off this machine, to two places")
     if result.missing:
         raise typer.Exit(3)
 

@@ -34,7 +34,8 @@ _RENAMED_OPTIONS = {"part-will-do": "allow-partial", "patience": "retry-for", "a
 
 app = typer.Typer(
     name="drkit",
-    help="Backup, disaster recovery and high-availability drills for small k3s clusters. Start with: drkit init",
+    help="Backup, disaster recovery and high-availability drills for small k3s clusters and PostgreSQL."
+    " Start with: drkit init",
     epilog=exit_codes_help(),
     no_args_is_help=True,
     rich_markup_mode=None,

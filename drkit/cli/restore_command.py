@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -390,6 +391,8 @@ def get_target(config: Config, to: str) -> Target:
     """
     target = config.clusters.get(to)
     if target is None:
+        if similar := difflib.get_close_matches(to, list(config.clusters), n=1, cutoff=0.8):
+            raise ConfigurationError(f"clusters: there is no target {to}", f"did you mean --to {similar[0]}?")
         configured = ", ".join(config.clusters) or "none"
         raise ConfigurationError(
             f"clusters: there is no target {to} (configured: {configured})",

@@ -24,7 +24,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 from drkit.common import state
 from drkit.common.clock import SystemClock, format_timestamp_ms
 from drkit.common.redaction import mask, mask_credentials, mask_document
-from drkit.common.text_format import format_size, printable_lines
+from drkit.common.text_format import format_size, printable_lines, wrap_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -339,7 +339,8 @@ class TerminalReporter:
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
         buffer_message(text)
-        console.print(printable_lines(mask(text)), soft_wrap=True, style=style or None, markup=False, highlight=False)
+        lines = [part for line in printable_lines(mask(text)).split("\n") for part in wrap_line(line, console.width, 2)]
+        console.print("\n".join(lines), soft_wrap=True, style=style or None, markup=False, highlight=False)
 
 
 class _Bar:

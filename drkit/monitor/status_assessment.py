@@ -346,14 +346,14 @@ def _check_local_records(facts: StatusFacts) -> Iterator[StatusFinding]:
 def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
     hint = "drkit keys export"
     if escrow.exported_at is None:
-        text = "there is no escrow bundle: if this machine is lost, the vaults cannot be decrypted"
+        text = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
     elif escrow.error:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
     elif escrow.outdated_keys:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys)}"
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
-        hint = "provide them, then: drkit keys export"
+        hint = "drkit keys export says why; fix that, and export again"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
         hint = f"copy it off this machine, then delete {escrow.local_file}"
@@ -365,8 +365,8 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
 def _check_setup(facts: StatusFacts) -> Iterator[StatusFinding]:
     """Report what makes even a fresh, verified backup unsafe."""
     for name, location in facts.onsite_vaults.items():
-        hint = f"use a remote vault; on a dedicated backup machine, set vaults.{name}.offsite: true"
-        yield StatusFinding(f"onsite/{name}", AT_RISK, f"the vault {name} is on {location}", hint)
+        hint = f"set vaults.{name}.url to ssh://…; on a dedicated backup machine, set vaults.{name}.offsite: true"
+        yield StatusFinding(f"onsite/{name}", AT_RISK, f'the vault "{name}" is on {location}', hint)
     if facts.scheduler is None or facts.scheduler.external:
         return
     if not facts.scheduler.running:

@@ -84,7 +84,7 @@ def format_headline(assessment: StatusAssessment) -> str:
 def summarize_activity(assessment: StatusAssessment) -> list[tuple[str, str]]:
     """Return a label and a value for the last verifications, the last restore and the escrow bundle."""
     facts = assessment.facts
-    rto = NEVER
+    rto = "unknown: it was not complete" if facts.restores else NEVER
     if latest := next((restore for restore in facts.restores if restore.finished), None):
         rto = f"{format_duration(latest.seconds)} ({latest.target}, {format_ago(assessment, latest.started)})"
     entries = [

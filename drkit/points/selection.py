@@ -215,6 +215,8 @@ def _apply_selectors(
             options = " ".join(
                 f"--only {choice.source.name}" for choice in omitted if matches_selector(choice.source, selector)
             )
+            if similar := [choice.source.name for choice in chosen if choice.source.name.endswith(f"/{selector}")]:
+                raise NoSuchPoint(f"no source is named {selector}", f"did you mean --only {similar[0]}?")
             raise NoSuchPoint(
                 f"no complete backup of {selector} {scope} (available: {available})",
                 f"to restore removed sources: {options}" if options else "list them: drkit points show",

@@ -6,6 +6,7 @@ import copy
 import json
 import logging
 import os
+import shlex
 import shutil
 import socket
 import subprocess
@@ -72,6 +73,20 @@ def default_encryption() -> str:
     return borg_command.fastest_encryption(cpuinfo)
 
 
+def require_creatable(url: str) -> None:
+    """Raise ``PreflightFailed`` if this user cannot create a repository at a local path."""
+    if url.startswith("ssh://"):
+        return
+    existing = next(path for path in (Path(url), *Path(url).parents) if os.path.lexists(path))
+    if not os.path.isdir(existing):  # noqa: PTH112 - Path.is_dir raises PermissionError
+        raise errors.PreflightFailed(f"cannot create {url}: {existing} is not a directory", "choose another path")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        raise errors.PreflightFailed(
+            f"cannot create {url}: no permission to write to {existing}",
+            f"choose another path, or run: sudo install -d -m 700 -o {os.geteuid()} {shlex.quote(url)}",
+        )
+
+
 class RepositoryInfo(NamedTuple):
     """A repository's id (hex) and encryption mode, such as ``repokey-blake2``."""
 
@@ -125,6 +140,7 @@ class BorgVault:
 
     def create(self) -> bool:
         """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
+        require_creatable(self.repository.url)
         try:
             self._call(borg_command.create_repository(self.repository, default_encryption()))
         except errors.RepositoryExists:

@@ -223,7 +223,7 @@ class _Collector:
             else:
                 content = _read_file(reference.value, reference.name)
         except ConfigurationError as error:
-            self.missing.append(MissingItem(reference.name, error.message))
+            self.missing.append(MissingItem(reference.name, error.message.removeprefix(f"{reference.name}: ")))
             return
         self._add(
             reference.name,

@@ -93,7 +93,7 @@ class GlobalsSource:
         details: dict[str, Any] = {"passwords": result.passwords, "digest": roles.script_digest(result.sql)}
         details["databases"] = list(self.databases)
         if not result.passwords:
-            warning = "the backup role may not read the roles' passwords; set them again after a restore"
+            warning = "only a superuser can back up the passwords of roles; set them again after a restore"
             details["warnings"] = [f"{self.name}: {warning}"]
         with MemoryStream(result.sql, details) as stream:
             yield stream

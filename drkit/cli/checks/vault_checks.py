@@ -19,7 +19,7 @@ from drkit.common.config import secrets
 from drkit.common.errors import NoRepository, VaultUnreachable
 from drkit.points import archive_names
 from drkit.vault import borg_command
-from drkit.vault.borg import BorgVault, repository_from_config
+from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
 from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:
@@ -122,6 +122,7 @@ def _check_vault(
     try:
         archives = borg_vault.archives()
     except NoRepository:
+        require_creatable(vault.url)
         return f"{vault.url}: reachable; no repository yet, the first backup creates it"
     cluster = archive_names.slug(config.cluster.name)
     points = {

@@ -241,7 +241,7 @@ def _is_cnpg(name: str) -> bool:
 
 def _escrow_section() -> Iterator[str]:
     yield _line("escrow:", "encrypted copy of all keys: `drkit keys export`")
-    yield _line("  recipients: []", "public keys from age-keygen (age1…); keep the private key elsewhere")
+    yield _line("  recipients: []", "SSH or age public keys; keep the private key elsewhere")
 
 
 def _notify_section() -> Iterator[str]:

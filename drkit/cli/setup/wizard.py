@@ -26,14 +26,15 @@ from drkit.cli.verify import verify
 from drkit.common import state
 from drkit.common.config.model import config_schema
 from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
-from drkit.common.errors import ConfigurationError, DrkitError, UsageError
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
 from drkit.common.redaction import mask, register_secret
 from drkit.common.text_format import printable, printable_lines
 from drkit.postgres.connection import Dsn, parse_dsn
 from drkit.providers.hetzner.storage_box import connect
+from drkit.vault.borg import require_creatable
 
 _DSN_VARIABLE = "DATABASE_URL"
-_DSN_FORM = "postgresql://USER:PASSWORD@HOST/DATABASE"
+_DSN_FORM = "postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,9 +65,13 @@ def run_init(request: InitRequest) -> None:
         discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
     else:
         discovery = discover_cluster(options)
-    if not request.as_json:
+    # Without a kubeconfig, the list of what was not found matters only to a user who has a cluster.
+    asks_first = request.interactive and not discovery.kubeconfig
+    if not (request.as_json or asks_first):
         _print_discovery(discovery)
     discovery, dsn = _choose_database(request, discovery)
+    if asks_first:
+        _print_discovery(discovery)
     discovery = _choose_name_and_vault(request, discovery)
     try:
         discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
@@ -130,11 +135,15 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
     if not discovery.name:
         name = typer.prompt("Name for these backups", default=name)
     while not (vault or request.storage_box):
-        answer = typer.prompt("Store them in (a directory, or ssh://USER@HOST:PORT/./DIR)", default=directory)
+        print("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
+        answer = typer.prompt("Store them in", default=directory)
         try:
-            vault = _vault_location(answer.strip())
-        except UsageError as error:
-            print(error.message, file=sys.stderr)
+            location = _vault_location(answer.strip())
+            require_creatable(location)
+        except (UsageError, PreflightFailed) as error:
+            print(printable_lines(f"{error.message}\n{error.hint}".strip()), file=sys.stderr)
+        else:
+            vault = location
     return replace(discovery, name=name, vault=vault)
 
 

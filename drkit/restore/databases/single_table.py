@@ -47,9 +47,10 @@ class TableRequest:
         """Return schema and name of the original and of the new table, or raise ``UsageError``."""
         old, new = split_identifiers(self.table), split_identifiers(self.new_name)
         if not {len(old), len(new)} <= {1, 2} or len(new[-1].encode()) > _MAX_NAME_BYTES:
-            raise UsageError(
-                "--table and --as each need a table name", "such as: --table public.orders --as orders_old"
-            )
+            problem = "--table and --as each need a table name"
+            if not self.new_name:
+                problem = "--table needs --as, the name of the new table"
+            raise UsageError(problem, "such as: --table public.orders --as orders_old")
         old = ("public", *old)[-2:]
         return old, (old[0], *new)[-2:]
 

@@ -16,7 +16,7 @@ from drkit.postgres import system_catalog
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.programs import client_major, major_version
 from drkit.postgres.source_settings import neutralize_session
-from drkit.postgres.sql_session import StatementFailed, quote_literal
+from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 from drkit.restore.databases.staging_database import database_exists
 
 if TYPE_CHECKING:
@@ -103,7 +103,8 @@ def _require_createdb(session: SqlSession, server: DatabaseServer) -> None:
     if not allowed:
         raise PreflightFailed(
             f"{server.display_name}: the database does not exist and {user} may not create it",
-            f'run: create database "{server.database}"; or: alter role "{user}" createdb',
+            f"as a superuser, run: create database {quote_identifier(server.database)} owner {quote_identifier(user)};"
+            f" or: alter role {quote_identifier(user)} createdb",
         )
 
 
@@ -183,7 +184,9 @@ def _translate_errors(server: DatabaseServer, session: ManagedSession) -> Iterat
         yield
     except StatementFailed as error:
         raise RestoreFailed(
-            f"{server.display_name}: {error}", "fix the cause, then: drkit restore … --resume", transient=error.lost
+            f"{server.display_name}: {error}",
+            "fix the cause, then repeat the command with --resume",
+            transient=error.lost,
         ) from error
     finally:
         session.close()

@@ -62,7 +62,9 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
 ) -> None:
     address = site.postgres.address(small_database)
     answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), (f"[{small_database}]", "")]
-    screen = converse(site, [*answers, ("Store", "me@host:dir"), ("Store", ""), ("first backup", "")])
+    places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
+    screen = converse(site, [*answers, *places, ("first backup", "")])
+    assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "everything is intact" in screen
     assert address not in screen + site.config.read_text()
     assert not re.search(r"\x1b\[(\d+;)?3\d[;m]", screen), "NO_COLOR is set"
@@ -76,11 +78,25 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
     plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
+    assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
+    unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=14)
+    assert f"did you mean --only database/{small_database}?" in unprefixed.stderr
     with site.connect(target) as connection:
         assert connection.execute("select count(*) from customer").fetchone() == (500,)
     for text in (status, plan.stdout, restored.stdout, drkit("points").stdout, drkit("schedule", "show").stdout):
         assert max(map(len, text.splitlines())) <= 80, text
         assert len(text.splitlines()) <= 24, text
+
+
+def test_directory_that_cannot_be_created_fails_the_check_and_the_backup(
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
+    drkit("init", "--database", "shop", "--vault", "/proc/sys/backups")  # read-only even for root
+    for command in ("check", "backup"):
+        output = " ".join(drkit(command, expect=16).output.split())
+        assert "no permission to write to /proc/sys" in output
+        assert "sudo install -d" in output
 
 
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(
