@@ -29,7 +29,7 @@ from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, Veri
 from drkit.common.process import PipedProcess
 from drkit.common.text_format import first_lines
 from drkit.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
-from drkit.postgres import fingerprints, roles, system_catalog, table_digests
+from drkit.postgres import extensions, fingerprints, roles, system_catalog, table_digests
 from drkit.postgres.connection import libpq_environment
 from drkit.postgres.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.postgres.load_dump import DumpLoad
@@ -59,6 +59,7 @@ _NEEDS_ENVIRONMENT = re.compile(
     r"could not (connect|establish|open|access|load|create locale)|.* (is not|been) loaded$"
 )
 """A scratch server has no network, and none of the original's files, locales or preloaded libraries."""
+_NEEDS_PRELOADING = re.compile(r'extension "\w+" must be preloaded')
 
 DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
@@ -203,10 +204,15 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
         try:
             loaded, archived = _load_and_digest(vault, source, scratch, target, session, task)
         except RestoreFailed as error:
+            if preloaded := _NEEDS_PRELOADING.search(error.message):
+                raise PreflightFailed(
+                    f"{source.name}: a scratch server cannot test this database: {preloaded[0]}",
+                    "test it on a server that is configured like the original: drkit restore --to TARGET",
+                ) from error
             raise VerificationFailed(f"{source.name} cannot be restored: {error.message}", error.hint) from error
         _require_rows(source, loaded, locale_error)
         problems = fingerprints.compare_restored(session, source.details)
-        views = fingerprints.compare_restored_views(session, source.details)
+        views = fingerprints.compare_computed(session, source.details)
         if loaded.refused:
             _drop_generated_columns(session, source)
     restored = _digest_restored_data(scratch, source, name, scratch.client("pg_dump"))
@@ -226,11 +232,11 @@ def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, 
 def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedObject]:
     """Return the objects that were refused because the scratch server is unlike the original, and their dependents."""
     untested: list[RefusedObject] = []
-    extensions = loaded.refused_extensions
+    refused_extensions = loaded.refused_extensions
     for item in loaded.refused:
         is_dependent = any(_may_depend_on(item, earlier) for earlier in untested)
         needs_locale = locale_error and not item.what.startswith("foreign key")
-        if item in extensions or is_dependent or needs_locale or _NEEDS_ENVIRONMENT.match(item.reason):
+        if item in refused_extensions or is_dependent or needs_locale or _NEEDS_ENVIRONMENT.match(item.reason):
             untested.append(item)
     return untested
 
@@ -291,9 +297,7 @@ def create_scratch_database(server: psycopg.Connection[tuple[Any, ...]], name: s
 
 
 def _require_extensions(server: psycopg.Connection[tuple[Any, ...]], source: SourceEntry) -> None:
-    available = {str(name) for (name,) in server.execute("select name from pg_catalog.pg_available_extensions")}
-    missing = sorted(set(source.details["versions"]["extensions"]) - available)
-    if missing:
+    if missing := extensions.list_missing(server, source.details):
         raise PreflightFailed(
             f"{source.name}: the scratch PostgreSQL is missing the extensions {', '.join(missing)}",
             "install their packages for this version; for a container, name an image in postgresql.scratch_image",

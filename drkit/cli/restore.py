@@ -93,7 +93,7 @@ def restore(
         bool, typer.Option("--switch-off", help="Power off the remaining old servers once the data is restored.")
     ] = False,
     accept_incomplete: Annotated[
-        bool, typer.Option("--accept-incomplete", help="Continue even if sources or WAL are missing.")
+        bool, typer.Option("--accept-incomplete", help="Continue even if sources, WAL or extensions are missing.")
     ] = False,
     accept_data_loss: Annotated[
         bool, typer.Option("--accept-data-loss", help="Start workloads with empty volumes if there is no backup.")

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any
 from drkit.common import process
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
-from drkit.postgres import dump_format, fingerprints, system_catalog
+from drkit.common.text_format import join_truncated
+from drkit.postgres import dump_format, extensions, fingerprints, system_catalog
 from drkit.postgres.database_access import LocalDumpProcess
 from drkit.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
-from drkit.postgres.fingerprints import fingerprint_views
+from drkit.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
 from drkit.postgres.programs import major_version
 from drkit.postgres.source_settings import read_source_settings
 from drkit.postgres.sql_session import (
@@ -47,6 +48,17 @@ _GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003
 _BUSY_STATES = (LOCK_NOT_AVAILABLE, UNDEFINED_TABLE, UNDEFINED_SCHEMA, SERIALIZATION_FAILURE, DEADLOCK)
 _SETVAL = re.compile(rb", (-?\d+), (true|false)\);\s*$")
 
+_HINTS = {
+    "row-level security": "back up as a superuser, or run: ALTER ROLE … BYPASSRLS",
+    "permission denied for large object": "back up as a superuser, or as the owner of all large objects",
+    "permission denied": "back up as the owner or a superuser, or run: GRANT pg_read_all_data TO …",
+    "may lack SELECT privilege": "back up as the owner or a superuser, or run: GRANT pg_read_all_data TO …",
+    "out of shared memory": "a dump locks every table: raise max_locks_per_transaction and restart the server",
+    "too many connections": "a dump needs two connections, or four with staging: raise the connection limit",
+    "conflict with recovery": "set hot_standby_feedback = on and raise max_standby_streaming_delay on the standby",
+    "invalid byte sequence": "rename the objects whose names are not valid in UTF-8",
+}
+"""The next step for each cause of a failed dump. The first match applies."""
 
 LOCK_SECONDS = 10
 _EXPORT_SNAPSHOT = """select pg_export_snapshot(), clock_timestamp()::text,
@@ -78,6 +90,7 @@ class DumpFacts:
 
     fingerprint: fingerprints.Fingerprint
     versions: dict[str, Any]
+    extensions: dict[str, Any]
     roles: list[str]
     encoding: str
     disk_bytes: int
@@ -112,6 +125,9 @@ class DatabaseDump:
         self._roles = system_catalog.list_required_roles(session)
         self._properties = system_catalog.read_properties(session)
         self._settings = read_source_settings(session)
+        self._extensions = extensions.read_extension_facts(session)
+        if undumped := system_catalog.list_undumped_objects(session):
+            self._warnings.append(f"pg_dump leaves out {join_truncated(undumped, 10)}; recreate them after a restore")
         self._producer = self._start_pg_dump(snapshot)
         # The program's pipe is closed when it is stopped, while the thread may still be reading.
         incoming = os.dup(self._producer.fileno())
@@ -132,6 +148,7 @@ class DatabaseDump:
                 **from_stream,
                 "large_objects": fingerprints.count_large_objects(self._session),
                 "materialized_views": fingerprint_views(self._session, can_switch_role=self._is_privileged),
+                "generated_columns": fingerprint_generated_columns(self._session, can_switch_role=self._is_privileged),
             }
             self._session.execute("rollback")
         except StatementFailed as error:
@@ -150,6 +167,7 @@ class DatabaseDump:
         return DumpFacts(
             fingerprint=self._fingerprint,
             versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
+            extensions=self._extensions,
             roles=self._roles,
             encoding=server.encoding,
             disk_bytes=server.disk_bytes,
@@ -251,7 +269,12 @@ class DatabaseDump:
     def _classify_error(self, error: SourceFailed) -> SourceFailed:
         if "LOCK TABLE" in error.message and "timeout" in error.message:
             return TablesBusy(f"{self.access.display_name}: tables stayed locked by other sessions\n{error.message}")
+        error.hint = error.hint or _find_hint(error.message)
         return error
+
+
+def _find_hint(message: str) -> str:
+    return next((hint for cause, hint in _HINTS.items() if cause in message), "")
 
 
 def _forward_blocks(incoming: int, write: Callable[[bytes], None]) -> Iterator[bytes]:
@@ -293,7 +316,7 @@ def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
         cleanup.close()
         if isinstance(error, StatementFailed):
             kind = TablesBusy if error.sqlstate in _BUSY_STATES else SourceFailed
-            raise kind(f"{access.display_name}: {process.tail(str(error))}") from error
+            raise kind(f"{access.display_name}: {process.tail(str(error))}", _find_hint(str(error))) from error
         raise
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Mapping
+    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from drkit.postgres.sql_session import RowTotals
@@ -41,7 +41,8 @@ _SHORT_ROW_BYTES = 1024
 _TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
 _COLUMN_DEFAULT = re.compile(
-    r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+) DEFAULT (.*?)((?: NOT NULL)?(?: COLLATE [^\s)]+)?)',
+    r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+) DEFAULT (.*?)'
+    r'((?:(?: CONSTRAINT (?:"[^"]*"|[^\s"])+)? NOT NULL(?: NO INHERIT)?)?(?: COLLATE [^\s)]+)?)',
     re.DOTALL,
 )
 
@@ -129,6 +130,17 @@ def barrier_entry(toc: Toc, number: int) -> tuple[TocEntry, bytes]:
     unknown_offset = b"\1" + entry.location[1:]
     entry = replace(entry, kind=TABLE_DATA, section=DATA, has_data=1, copy=b"select;", location=unknown_offset)
     return entry, b"\1" + _integer(entry.id) + _integer(0)
+
+
+def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
+    """Return a custom-format archive that runs the COPY of a table once for each piece of data."""
+    location = b"\1" + bytes(toc.header[9])  # an unknown offset
+    setup = tuple(replace(item, location=location) for item in toc.setup)
+    custom = replace(toc, header=toc.header[:10] + bytes([_CUSTOM]) + toc.header[11:], setup=setup)
+    first = max(item.id for item in setup) + 1
+    entries = (replace(entry, id=first + index, dependencies=(), location=location) for index in range(len(copies)))
+    blocks = (b"\1" + _integer(number) + _string(data) + _integer(0) for number, data in enumerate(copies, first))
+    return custom.serialize(entries, session_setup="") + b"".join(blocks)
 
 
 def list_items(statement: str) -> Iterator[str]:
@@ -280,10 +292,25 @@ class DumpReader:
                 self._skip_chunks()
         return entry_ids
 
-    def _skip_chunks(self) -> None:
+    def table_data(self, entry_id: int) -> Iterator[bytes]:
+        """Read the data after the TOC, and yield that of one table."""
+        while self._position < len(self._buffer) or self._next_block():
+            kind, number = self._take(1)[0], self._integer()
+            if kind == _LARGE_OBJECTS_BLOCK:
+                while self._integer():
+                    self._skip_chunks()
+            elif number == entry_id:
+                yield from self._chunks()
+            else:
+                self._skip_chunks()
+
+    def _chunks(self) -> Iterator[bytes]:
         while size := self._integer():
-            for _ in self._pieces(size):
-                pass
+            yield from self._pieces(size)
+
+    def _skip_chunks(self) -> None:
+        for _ in self._chunks():
+            pass
 
     def _row_chunks(self, totals: RowTotals) -> Iterator[bytes]:
         """Yield a table's data, except for runs of short rows, which are added to the totals directly."""

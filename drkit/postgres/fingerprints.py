@@ -5,9 +5,9 @@ index expressions, predicates and statistics, and calls the owner's functions wi
 for such objects first does not help, since the owner can add an index at any moment. ``COPY table TO`` is not planned,
 applies no casts and refuses views. A backup counts the rows in pg_dump's output, and reads no table itself.
 
-The rows of materialized views are not in a dump, and only a query can read them. A backup therefore skips views that
-have such code. Since the owner can add it at any moment, a superuser runs the query in a temporary SECURITY DEFINER
-function of that owner, in which PostgreSQL forbids changing the role, and rolls back.
+Materialized views and generated columns are not in a dump, and only a query can read them. A backup therefore skips
+those in relations that have such code. Since the owner can add it at any moment, a superuser runs the query in a
+temporary SECURITY DEFINER function of that owner, in which PostgreSQL forbids changing the role, and rolls back.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from drkit.postgres.sql_session import (
 from drkit.postgres.system_catalog import HAS_PLANNED_CODE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from drkit.postgres.sql_session import ManagedSession, SqlSession
     from drkit.postgres.system_catalog import CatalogTable
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 Fingerprint = dict[str, Any]
 """Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?, "generated"?}``), ``sequences`` (name:
-``[last, used, step]``), ``large_objects`` (their number) and ``materialized_views`` (name: digest)."""
+``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and ``generated_columns``
+(name: digest)."""
 _CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
@@ -43,6 +44,7 @@ _CANONICAL_SETTINGS = (
     "set statement_timeout = 0",
     "set search_path = ''",
     "set jit = off",
+    "set constraint_exclusion = off",  # it evaluates check constraints
     "set datestyle = 'ISO, YMD'",
     "set intervalstyle = 'postgres'",
     "set timezone = 'UTC'",
@@ -69,17 +71,28 @@ union all select format('grant select on %s to current_user', oid::regclass) fro
  where relkind in ('r', 'S') and pg_has_role(relowner, 'usage') and not has_table_privilege(oid, 'select')"""
 
 
-_VIEWS = f"""
-select format('%I.%I', n.nspname, c.relname), c.oid::int8, pg_get_userbyid(c.relowner), {HAS_PLANNED_CODE},
+_RELATIONS = f"""
+select format('%I.%I', n.nspname, c.relname), {{columns}}, c.oid::int8, pg_get_userbyid(c.relowner), {HAS_PLANNED_CODE},
        (select bool_and(rolsuper or rolname in (current_user, session_user)) from pg_roles where oid in (
             c.relowner, case pg_get_userbyid(n.nspowner) when 'pg_database_owner' then d.datdba else n.nspowner end))
   from pg_class c join pg_namespace n on n.oid = c.relnamespace join pg_database d on d.datname = current_database()
- where c.relkind = 'm' and c.relispopulated
+ where {{condition}}
    and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
  order by 1"""  # noqa: S608 - constants
+_VIEWS = _RELATIONS.format(columns="'v.*'::text", condition="c.relkind = 'm' and c.relispopulated")
+# Only a function that is not written in C can be replaced, or read settings and tables while it claims to be immutable.
+_TABLES_WITH_GENERATED_COLUMNS = _RELATIONS.format(
+    columns="""(select string_agg(quote_ident(attname), ', ' order by attname) from pg_attribute
+                 where attrelid = c.oid and attgenerated = 's')""",
+    condition="""c.relkind = 'r' and c.relpersistence <> 't' and c.oid in (
+        select adrelid from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum),
+               regexp_matches(adbin::text, ':(?:op)?funcid (\\d+)', 'g') as call
+          join pg_proc p on p.oid = call[1]::oid join pg_language l on l.oid = prolang
+         where attgenerated = 's' and p.oid > 16383 and lanname not in ('c', 'internal'))""",
+)
 # format() uses output functions, which only a superuser can define; a cast to text could be the owner's.
 _DIGEST = """select format('%s rows, checksum %s', count(*),
-    coalesce(sum(hashtextextended(format('%s', row(v.*)) collate "C", 0)), 0)) from {name} as v"""
+    coalesce(sum(hashtextextended(format('%s', row({columns})) collate "C", 0)), 0)) from only {name} as v"""
 
 
 def prepare_session(session: SqlSession) -> None:
@@ -156,13 +169,15 @@ def count_large_objects(session: SqlSession) -> int:
     return int(count)
 
 
-def compare_restored(session: ManagedSession, details: Mapping[str, Any], missing: Collection[str] = ()) -> list[str]:
+def compare_restored(
+    session: ManagedSession, details: Mapping[str, Any], missing: Mapping[str, int] | None = None
+) -> list[str]:
     """Describe how a restored database differs from the fingerprint in a dump's details.
 
     Args:
-        missing: the tables and sequences whose data was refused, which has been reported already.
+        missing: the tables and sequences whose data was refused, with the number of refused rows.
     """
-    expected = details["fingerprint"]
+    expected, missing = details["fingerprint"], missing or {}
     content = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
     session.execute(set_statement(details["session"], local=False))
@@ -174,19 +189,22 @@ def compare_restored(session: ManagedSession, details: Mapping[str, Any], missin
         session.execute("rollback")
     tables = dict(expected["tables"])
     for name in tables.keys() & missing:
-        tables[name] = {**tables[name], "rows": 0, **({"checksum": f"{_CHECKSUM_PREFIX}0"} if content else {})}
-        actual["tables"].setdefault(name, tables[name])
+        rows = tables[name]["rows"] - missing[name]
+        tables[name] = {**tables[name], "rows": rows, "checksum": None if rows else f"{_CHECKSUM_PREFIX}0"}
+        if not rows:
+            actual["tables"].setdefault(name, tables[name])
     sequences = {name: state for name, state in expected["sequences"].items() if name not in missing}
     return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
 
 
-def compare_restored_views(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
-    """Return warnings about the materialized views of a restored database. Call ``compare_restored`` first."""
-    views = details.get("fingerprint", {}).get("materialized_views")
-    if not views:
-        return []
-    prepare_session(session)
-    return compare_views(session, views)
+def compare_computed(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+    """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
+    views, tables = (details["fingerprint"].get(key, {}) for key in ("materialized_views", "generated_columns"))
+    label = "generated columns of {name}"
+    return [
+        *_compare_computed(session, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
+        *_compare_computed(session, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes="a function changed"),
+    ]
 
 
 def read_sequences(session: SqlSession) -> Fingerprint:
@@ -224,7 +242,7 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
 def _sum_partitions(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
     rows, checksums = sum(tables[name]["rows"] for name in names), [tables[name].get("checksum") for name in names]
     if len(names) == 1 or None in checksums:
-        return rows, checksums[0]
+        return rows, None if None in checksums else checksums[0]
     return rows, sum(int(checksum.removeprefix(_CHECKSUM_PREFIX)) for checksum in checksums)
 
 
@@ -262,15 +280,26 @@ def fingerprint_views(session: SqlSession, *, can_switch_role: bool) -> dict[str
     Args:
         can_switch_role: the session is a superuser's and may write.
     """
+    return _digest_relations(session, _VIEWS, can_switch_role=can_switch_role)
+
+
+def fingerprint_generated_columns(session: SqlSession, *, can_switch_role: bool) -> dict[str, str | None]:
+    """Like ``fingerprint_views``, for the tables whose generated columns may get other values in a restore."""
+    return _digest_relations(session, _TABLES_WITH_GENERATED_COLUMNS, can_switch_role=can_switch_role)
+
+
+def _digest_relations(session: SqlSession, relations: str, *, can_switch_role: bool) -> dict[str, str | None]:
     digests: dict[str, str | None] = {}
-    for name, oid, owner, has_code, is_trusted in session.execute(_VIEWS).fetchall():
+    for name, columns, oid, owner, has_code, is_trusted in session.execute(relations).fetchall():
         digests[name] = None
         if has_code or not (is_trusted or can_switch_role):
             continue
         session.execute("savepoint view")
         try:
             session.execute("set local lock_timeout = '2s'")  # a running REFRESH must not hold up the backup
-            query = _DIGEST.format(name=name) if is_trusted else _digest_query_as_owner(session, name, oid, owner)
+            query = _DIGEST.format(name=name, columns=columns)
+            if not is_trusted:
+                query = _query_as_owner(session, query, name, oid, owner)
             digests[name] = session.execute(query).fetchall()[0][0]
         except StatementFailed as error:
             if not error.sqlstate:
@@ -281,9 +310,8 @@ def fingerprint_views(session: SqlSession, *, can_switch_role: bool) -> dict[str
     return digests
 
 
-def _digest_query_as_owner(session: SqlSession, name: str, oid: int, owner: str) -> str:
-    """Return a query that computes the view's digest with the privileges of its owner."""
-    query = _DIGEST.format(name=name)
+def _query_as_owner(session: SqlSession, query: str, name: str, oid: int, owner: str) -> str:
+    """Return a query that runs ``query`` with the privileges of the relation's owner."""
     for statement in (
         f"prepare lock_view as {query}",  # locks without planning
         "set local session_replication_role = replica",  # no event triggers
@@ -296,23 +324,30 @@ def _digest_query_as_owner(session: SqlSession, name: str, oid: int, owner: str)
     return f"select case when to_regclass({quote_literal(name)})::oid::int8 = {int(oid)} then pg_temp.digest() end"
 
 
-def compare_views(session: SqlSession, expected: Mapping[str, str | None]) -> list[str]:
-    """Return a warning for each restored view that is not known to hold its original rows."""
+def _compare_computed(
+    session: SqlSession, expected: Mapping[str, str | None], relations: str, *, label: str, causes: str
+) -> list[str]:
+    """Return a warning for each relation that is not known to hold its original values."""
+    columns = {name: names for name, names, *_ in session.execute(relations).fetchall()} if expected else {}
     warnings = []
     for name, recorded in expected.items():
+        what = label.format(name=name)
         if recorded is None:
-            warnings.append(f"materialized view {name} was refreshed but not compared: the backup could not read it")
+            warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")
+            continue
+        if name not in columns:
+            warnings.append(f"{what}: not compared, because the restore could not compute the values")
             continue
         try:
-            ((actual,),) = session.execute(_DIGEST.format(name=name))
+            ((actual,),) = session.execute(_DIGEST.format(name=name, columns=columns[name]))
         except StatementFailed as error:
             if not error.sqlstate:
                 raise
-            warnings.append(f"materialized view {name} cannot be compared: {error.reason}")
+            warnings.append(f"{what}: not compared: {error.reason}")
             continue
         if actual != recorded:
             warnings.append(
-                f"materialized view {name} was refreshed and has other contents ({actual.partition(',')[0]}, had"
-                f" {recorded.partition(',')[0]}): it was stale, or depends on the time or on a session's settings"
+                f"{what}: computed again, with other contents ({actual.partition(',')[0]}, had"
+                f" {recorded.partition(',')[0]}): {causes}, or they depend on the time or on a session's settings"
             )
     return warnings

@@ -2,10 +2,6 @@
 
 The sections are tables, rows, indexes (with ``pg_restore --jobs``) and the rest. Rows are streamed, so no unencrypted
 copy is written to disk.
-
-PostgreSQL never rechecks stored rows, so a working database can hold rows that it would not accept today. A check may
-also read a table that is loaded later. Constraints that reject rows are therefore removed for the load and added
-afterwards.
 """
 
 from __future__ import annotations
@@ -14,10 +10,28 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from drkit.postgres import pg_restore
-from drkit.postgres.dump_format import DATA, POST_DATA, PRE_DATA, SEQUENCE_SET, TABLE_DATA, split_expressions
+from drkit.common.text_format import join_truncated
+from drkit.postgres import background_jobs, extensions, pg_restore
+from drkit.postgres.dump_format import (
+    DATA,
+    POST_DATA,
+    PRE_DATA,
+    SEQUENCE_SET,
+    TABLE_DATA,
+    split_expressions,
+    statement_entry,
+)
+from drkit.postgres.refused_rows import (
+    RowObstacle,
+    add_not_valid,
+    load_accepted_rows,
+    remove_obstacles,
+    restore_obstacle,
+)
+from drkit.postgres.roles import split_statements
 from drkit.postgres.source_settings import owner_settings, set_statement
-from drkit.postgres.sql_session import quote_identifier, quote_literal, split_identifiers, try_statement
+from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
+from drkit.postgres.system_catalog import count_free_connections
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -32,12 +46,17 @@ _PRIVILEGES = ("ACL", "DEFAULT ACL")
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
 _WITH_EXPRESSIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT", "TRIGGER", "POLICY", "RULE", "FUNCTION")
-_NEEDS_SETTINGS = re.compile(rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S")
-"""The last four use an operator that pg_dump cannot qualify. Without a search path, citext would compare as text."""
+_NEEDS_SETTINGS = re.compile(
+    rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S|'::money"
+)
+"""DISTINCT FROM, NULLIF, USING and CASE use an operator that pg_dump cannot qualify: citext would compare as text."""
 _GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
 _READS_A_TABLE = re.compile(rb" IMMUTABLE\b.*\b(?i:from)\b", re.DOTALL)
+_UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
+_MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
+_ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
 _COLLATIONS = """select quote_ident(collname) from pg_collation
  where collnamespace = 'pg_catalog'::regnamespace
@@ -47,47 +66,11 @@ _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate
 _MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
 _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
+_DISABLED_SUBSCRIPTION = (
+    "subscription {name} is disabled; check its slot on the publisher, then run: ALTER SUBSCRIPTION {name} ENABLE;"
+    " ALTER SUBSCRIPTION {name} REFRESH PUBLICATION WITH (copy_data = false)"
+)
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
-
-
-# Parents come first, because an inherited constraint cannot be dropped.
-_TABLE_AND_PARENTS = """
-with recursive family (oid, depth) as (
-    select to_regclass({table})::oid, 0
-    union select inhparent, depth + 1 from pg_inherits join family on inhrelid = family.oid
-), members as (select oid, max(depth) as depth from family group by oid)"""
-_CHECK_CONSTRAINTS = """
-select format('check constraint %I of %s', conname, name), format('ALTER %s DROP CONSTRAINT %I', name, conname),
-       format('ALTER %s ADD CONSTRAINT %I %s;', name, conname, pg_get_constraintdef(c.oid)),
-       format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, regexp_replace(name, '^TABLE ', ''),
-              obj_description(c.oid, 'pg_constraint'))
-  from pg_constraint c left join members m on m.oid = conrelid,
-       lateral (select case contypid when 0 then 'TABLE ' || conrelid::regclass::text
-                                     else 'DOMAIN ' || contypid::regtype::text end) as parent (name)
- where contype = 'c' and conislocal and (m.oid is not null or contypid <> 0 and (
-           strpos({reason}, '"' || conname || '"') > 0
-           or contypid in (select atttypid from pg_attribute join members on attrelid = members.oid)))
- order by depth desc"""
-_NOT_NULL_CONSTRAINTS = """
-select format('NOT NULL of %s.%I', attrelid::regclass, attname), command || ' DROP NOT NULL',
-       command || ' SET NOT NULL;', ''
-  from pg_attribute join members on attrelid = members.oid join pg_class c on c.oid = attrelid,
-       format('ALTER TABLE %s ALTER %I', attrelid::regclass, attname) as command
- where attnotnull and attgenerated = '' and (depth = 0 or relkind = 'p')
-   and starts_with({reason}, 'null value in column "' || attname || '"')
-union all
-select format('NOT NULL of domain %s', oid::regtype), command || ' DROP NOT NULL', command || ' SET NOT NULL;', ''
-  from pg_type, format('ALTER DOMAIN %s', oid::regtype) as command
- where typnotnull and strpos(replace({reason}, '"', ''), typname || ' does not allow null values') > 0"""
-_GENERATED_COLUMNS = """
-select format('values of generated column %s.%I', attrelid::regclass, attname),
-       format('ALTER TABLE %s ALTER %I DROP EXPRESSION, ALTER %2$I DROP NOT NULL', attrelid::regclass, attname),
-       format('ALTER TABLE %s DROP %I, ADD %2$I %s GENERATED ALWAYS AS (%s) STORED%s;', attrelid::regclass, attname,
-              format_type(atttypid, atttypmod), pg_get_expr(adbin, adrelid), case when attnotnull then ' NOT NULL' end),
-       ''
-  from pg_attribute join members on attrelid = members.oid join pg_attrdef on (adrelid, adnum) = (attrelid, attnum)
- where attgenerated = 's' and attinhcount = 0"""
-_ADD_CONSTRAINT = re.compile(r'(ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT ((?:"[^"]*")+|\S+)')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,8 +91,8 @@ class LoadResult:
 
     refused: list[RefusedObject] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    missing: list[str] = field(default_factory=list)
-    """The tables and sequences of the fingerprint whose data was refused."""
+    missing: dict[str, int] = field(default_factory=dict)
+    """The tables and sequences of the fingerprint whose data was refused, with the number of refused rows."""
 
     @property
     def refused_extensions(self) -> list[RefusedObject]:
@@ -119,6 +102,12 @@ class LoadResult:
 def hide_credentials(statement: str) -> str:
     """Remove passwords and connection strings from a statement that is shown to the user."""
     return _CREDENTIALS.sub(r"\1 '…'", statement)
+
+
+def _is_event_trigger(entry: TocEntry) -> bool:
+    """Return whether the entry must come last. A trigger that is enabled ALWAYS fires even in a neutralized session."""
+    is_label = entry.kind in ("COMMENT", "SECURITY LABEL") and entry.tag.startswith(b"EVENT TRIGGER ")
+    return is_label or entry.kind == "EVENT TRIGGER"
 
 
 class DumpLoad:
@@ -136,11 +125,18 @@ class DumpLoad:
         self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
         self._collations = {name for (name,) in session.execute(_COLLATIONS)}
         tables = details["fingerprint"]["tables"]
-        self._plain_tables = {split_identifiers(name): name for name in tables if "partition_of" not in tables[name]}
+        self._tables = {split_identifiers(name): name for name in tables}
+        self._plain_tables = {key: name for key, name in self._tables.items() if "partition_of" not in tables[name]}
         missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
         self.result = LoadResult(
             warnings=[f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
         )
+        if session.execute("select 1 from pg_default_acl").fetchall():
+            self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
+        self._prepared_extensions = extensions.installed_versions(session)
+        ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
+        self._early_ids: set[int] = set()
+        self._ids_needing_path: set[int] = set()
 
     def try_in_transaction(self) -> bool:
         """Load everything or nothing, and return whether PostgreSQL accepted it."""
@@ -148,10 +144,13 @@ class DumpLoad:
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
-        entries = [self._adapt(entry) for entry in self._toc.entries]
+        entries = [self._adapt(entry) for entry in sorted(self._toc.entries, key=_is_event_trigger)]
+        entries.append(statement_entry(self._toc, 1, extensions.require_tables_statement(self._details)))
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
         if status != 0 and not pg_restore.is_refusal(stderr):
             raise pg_restore.restore_error(status, stderr)
+        if status == 0:
+            self._report_differences()
         return status == 0
 
     def create_tables(self) -> None:
@@ -161,20 +160,24 @@ class DumpLoad:
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
         errors = self._run([entry for entry in entries if entry.id not in skipped])
-        self._report(self._recreate_refused_tables(self._replace_missing_locales(errors)))
+        self._report(self._recreate_refused_tables(self._replace_missing_locales(self._repeat_with_path(errors))))
+        self._report_differences()
 
     def fill_tables(self, *, jobs: int) -> None:
         """Restore the rows and everything that follows them."""
+        jobs = min(jobs, count_free_connections(self._session) - 1)
         late_tables = self._late_tables()
         late = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
         if self._dump.is_directory:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
-        self._report(self._reload_refused_rows([*self._run(data), *self._run(late)]))
+        errors = self._reload_refused_rows([*self._run(data), *self._run(late)])
+        self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
         errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
-        self._report(self._refresh_refused_views(errors))
+        self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
+        self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
 
     def drop_objects(self, *, since: int) -> None:
         """Drop the dump's objects. Extensions stay, because an administrator may have prepared them.
@@ -199,7 +202,8 @@ class DumpLoad:
             pass
 
     def _section(self, section: int) -> list[TocEntry]:
-        return [entry for entry in self._toc.entries if entry.section == section and entry.kind not in _PRIVILEGES]
+        entries = (entry for entry in self._toc.entries if entry.section == section and entry.id not in self._early_ids)
+        return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
         """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings."""
@@ -207,9 +211,14 @@ class DumpLoad:
             entry = replace(entry, tablespace=b"")
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
+        if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
+            move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
+            entry = replace(entry, definition=entry.definition + self._toc.encode(move))
+        entry = background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
         if entry.kind == TABLE_DATA:
             return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
-        if entry.kind in _EVALUATING or (entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)):
+        has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
+        if entry.kind in _EVALUATING or has_expressions or entry.id in self._ids_needing_path:
             return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _EMPTY_PATH)
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
@@ -218,6 +227,9 @@ class DumpLoad:
     def _copy_statement(self, entry: TocEntry) -> bytes:
         """Load rows frozen, which speeds up the load and the index builds. Only for a table that this load created."""
         name = self._plain_tables.get(self._toc.name(entry))
+        if self._toc.name(entry) not in self._tables:
+            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=self._prepared_extensions)
+            return self._toc.encode(delete) + entry.copy
         if name is None or self.result.refused:
             return entry.copy
         return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
@@ -238,6 +250,8 @@ class DumpLoad:
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
         elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details["session"]["lc_monetary"]
+        if entry.kind == TABLE_DATA and self._details["encoding"] == "SQL_ASCII":
+            settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
         settings["client_min_messages"] = "error"  # a function may warn about every row
         return set_statement(settings, local=True)
 
@@ -296,6 +310,33 @@ class DumpLoad:
             error for error in others if not error.statement or try_statement(self._session, error.statement)
         ]
 
+    def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Repeat refused entries with their owner's search path, and return the remaining errors.
+
+        Even a foreign key or a trigger makes PostgreSQL plan the expressions of its table's indexes and partition key.
+        """
+        entries = [entry for error in errors if (entry := self._entry(error))]
+        if not any(_UNRESOLVED_NAME.fullmatch(error.reason) for error in errors):
+            return errors
+        self._ids_needing_path = {entry.id for entry in entries if b"LARGE OBJECT" not in entry.tag and entry.schema}
+        return self._repeat(entries, errors)
+
+    def _split_refused_grants(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Run the privileges of an object one by one: a missing role must not cost another GRANT or a REVOKE."""
+        remaining = []
+        for error in errors:
+            entry = self._entry(error)
+            if entry is None or entry.kind not in _PRIVILEGES or entry.tag.startswith(b"LARGE OBJECTS"):
+                remaining.append(error)
+                continue
+            what = f"privileges on {'.'.join(filter(None, self._toc.name(entry)))}"
+            for statement in split_statements(self._toc.text(entry.definition)):
+                if statement.startswith("SET SESSION AUTHORIZATION"):
+                    self.result.warnings.append(f"{what} are granted by the owner, not by {statement.split(' ', 3)[3]}")
+                elif not statement.startswith("RESET") and (reason := try_statement(self._session, statement)):
+                    self.result.refused.append(RefusedObject(what=what, reason=reason, statement=f"{statement};"))
+        return remaining
+
     def _recreate_refused_tables(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Add the defaults and checks of refused tables one by one, to save the rows. Return the remaining errors."""
         entries, expressions = [], []
@@ -337,6 +378,7 @@ class DumpLoad:
             obstacles = [
                 (obstacle, entry)
                 for entry, error in refused
+                if progress or not error.is_bad_input
                 for obstacle in remove_obstacles(
                     self._session, self._toc.name(entry), error.reason, last_resort=not progress
                 )
@@ -349,6 +391,50 @@ class DumpLoad:
         for obstacle, entry in reversed(removed):
             self._restore_obstacle(obstacle, entry)
         return [*row_errors, *others]
+
+    def _reload_after_indexes(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Repeat the tables whose regclass values name an index, and return the remaining errors."""
+        early = [error for error in errors if error.is_bad_input and _MISSING_RELATION.fullmatch(error.reason)]
+        if not early:
+            return errors
+        indexes = [entry for entry in self._section(POST_DATA) if entry.kind in ("INDEX", "CONSTRAINT")]
+        self._early_ids = {entry.id for entry in indexes} - {error.entry_id for error in self._run(indexes)}
+        remaining = self._run([entry for error in early if (entry := self._entry(error))])
+        return [*(error for error in errors if error not in early), *remaining]
+
+    def _load_accepted_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Load refused tables without the rows that PostgreSQL rejects, and return the remaining errors."""
+        remaining = []
+        for error in errors:
+            entry = self._entry(error)
+            if entry is None or entry.kind != TABLE_DATA or error.statement:
+                remaining.append(error)
+                continue
+            copy = replace(entry, copy=self._toc.encode(self._settings(entry)) + entry.copy)
+            if lost := load_accepted_rows(self._dump, self._program, copy):
+                self._report_rows(entry, error.reason, lost)
+        return remaining
+
+    def _report_rows(self, entry: TocEntry, reason: str, lost: Sequence[range]) -> None:
+        count, name = sum(map(len, lost)), self._toc.name(entry)
+        if name in self._tables:
+            self.result.missing[self._tables[name]] = count
+        lines = join_truncated([str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in lost], 20)
+        statement = f"{_RELOAD_HINT} {name[1]} --file=- (correct and load only these lines of its COPY: {lines})"
+        what = f"{count} of the rows of {'.'.join(name)}"
+        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))
+
+    def _report_differences(self) -> None:
+        """Report what differs from the source although no statement was refused."""
+        self.result.warnings += extensions.describe_changed_versions(self._session, self._details)
+        for table, extension in extensions.list_lost_tables(self._session, self._details):
+            reason = f"it was added to the extension {extension}, so pg_dump left it out"
+            statement = f"on the source, before the next backup: ALTER EXTENSION {extension} DROP TABLE {table};"
+            self.result.refused.append(RefusedObject(what=f"table {table}", reason=reason, statement=statement))
+        for entry in self._toc.entries:
+            if entry.kind == "SUBSCRIPTION":
+                name = quote_identifier(self._toc.text(entry.tag))
+                self.result.warnings.append(_DISABLED_SUBSCRIPTION.format(name=name))
 
     def _report(self, errors: Sequence[RestoreError]) -> None:
         follows_refusal = False
@@ -373,7 +459,9 @@ class DumpLoad:
             return
         if entry.kind in (TABLE_DATA, SEQUENCE_SET):
             recorded = self._details["fingerprint"]["tables" if entry.kind == TABLE_DATA else "sequences"]
-            self.result.missing += [key for key in recorded if split_identifiers(key) == self._toc.name(entry)]
+            for key in recorded:
+                if split_identifiers(key) == self._toc.name(entry):
+                    self.result.missing[key] = recorded[key]["rows"] if entry.kind == TABLE_DATA else 0
         if entry.kind == TABLE_DATA:
             statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
@@ -382,58 +470,3 @@ class DumpLoad:
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"
         self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))
-
-
-@dataclass(frozen=True, kw_only=True)
-class RowObstacle:
-    """A constraint or generated column that was removed for a load, with the statements that restore it."""
-
-    name: str
-    add: str
-    comment: str
-    generation_error: str
-    """The error that a generated column's expression raised; empty for a constraint."""
-
-
-def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, last_resort: bool) -> list[RowObstacle]:
-    """Drop the check or NOT NULL constraints of a table and of its domains, and return them in that order.
-
-    Args:
-        table: its schema and name.
-        reason: the error with which its rows were refused.
-        last_resort: turn its generated columns into empty ordinary columns instead.
-    """
-    is_about_null = reason.startswith("null value in column") or reason.endswith("does not allow null values")
-    constraints = _NOT_NULL_CONSTRAINTS if is_about_null else _CHECK_CONSTRAINTS
-    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else constraints)).format(
-        table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
-    )
-    return [
-        RowObstacle(name=name, add=add, comment=comment, generation_error=reason if last_resort else "")
-        for name, drop, add, comment in session.execute(query).fetchall()
-        if not try_statement(session, drop)
-    ]
-
-
-def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> tuple[str, str] | None:
-    """Restore a removed definition. If that fails, return the reason and the statement to repeat."""
-    if obstacle.generation_error:
-        return obstacle.generation_error, obstacle.add
-    session.execute("begin")
-    session.execute(set_settings)
-    reason = try_statement(session, obstacle.add)
-    session.execute("rollback" if reason else "commit")
-    validation = reason and add_not_valid(session, obstacle.add)
-    if obstacle.comment:
-        try_statement(session, obstacle.comment)
-    if validation:
-        return f"{reason} (added as NOT VALID)", validation
-    return (reason, obstacle.add) if reason else None
-
-
-def add_not_valid(session: SqlSession, statement: str) -> str:
-    """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
-    match = _ADD_CONSTRAINT.match(statement)
-    if match is None or try_statement(session, f"{statement.removesuffix(';')} NOT VALID"):
-        return ""
-    return f"{match[1]} VALIDATE CONSTRAINT {match[2]};"

@@ -46,6 +46,7 @@ _ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
 _ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
 _MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
 _SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
+_BAD_INPUT = re.compile(r"invalid byte sequence|has no equivalent in|no partition of|COPY .*, line \d+, column ")
 _COMPLETED = "errors ignored on restore"
 _ERROR_START = r"^pg_restore: error: [^:\n]*: "
 _CONTENTION = re.compile(
@@ -184,6 +185,12 @@ class StoredDump:
             _drain(self._unread.remainder())
             self._unread = None
 
+    def table_data(self, entry: TocEntry) -> Iterator[bytes]:
+        """Read the dump again, and yield the COPY data of one table."""
+        if callable(self._content):
+            return self._open()[1].table_data(entry.id)
+        return file_blocks(self._content / entry.file_name)
+
     def run(
         self,
         program: PgRestore,
@@ -271,6 +278,8 @@ class RestoreError:
     reason: str
     """Without the details, which may quote rows."""
     statement: str
+    is_bad_input: bool
+    """COPY could not read a row or find its partition, so no expression of the table was the cause."""
 
 
 def parse_errors(stderr: str) -> list[RestoreError]:
@@ -287,6 +296,7 @@ def parse_errors(stderr: str) -> list[RestoreError]:
                     entry_id=int(ids[-1 if statement else 0]) if ids else None,
                     reason=reason[1] if reason else first_line.removeprefix("error: "),
                     statement=statement,
+                    is_bad_input=_BAD_INPUT.search(message) is not None,
                 )
             )
     return errors

@@ -25,6 +25,8 @@ _IDENTIFIER = r'("(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
 _ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
 _MEMBERSHIP = re.compile(rf"\s*GRANT {_IDENTIFIER} TO {_IDENTIFIER}(?P<rest>[\s\S]*)")
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
+_DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
+"""A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,9 @@ def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[st
         definition = _ROLE_STATEMENT.match(statement)
         # Per-database settings are restored with their database.
         if definition and _unquote(definition[1]) in missing and not definition["rest"].startswith(" IN DATABASE "):
-            selected.append(statement)
+            rest = definition["rest"]
+            rest = _DEFAULT_ATTRIBUTE.sub("", rest) if rest.startswith(" WITH ") else rest
+            selected.append(statement[: definition.start("rest")] + rest)
         membership = _MEMBERSHIP.match(statement)
         if membership and _unquote(membership[2]) in missing and _unquote(membership[1]) in present | missing:
             # The original grantor may not exist, so the restoring user becomes the grantor.

@@ -44,6 +44,7 @@ NEUTRAL_SETTINGS = {
     "constraint_exclusion": "partition",
     "temp_file_limit": "-1",
     "session_replication_role": "replica",  # no triggers or event triggers
+    "event_triggers": "off",  # not even those that are enabled ALWAYS; since PostgreSQL 17
     "lc_messages": "C",
 }
 """Overrides for the target's settings that could stop a load or change its meaning."""

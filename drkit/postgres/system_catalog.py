@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from drkit.postgres.extensions import installed_versions
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 
 if TYPE_CHECKING:
@@ -76,8 +77,24 @@ select * from (
 ) as found order by 1, 2
 """
 
+# Only a superuser sees the options of other roles' user mappings, and pg_dump skips subscriptions for other users.
+_UNDUMPED_OBJECTS = """
+select pg_describe_object(classid, objid, 0) || ' (in a system schema)' from pg_depend d
+ where refclassid = 'pg_namespace'::regclass and refobjid = 'information_schema'::regnamespace and objid > 16383
+   and deptype = 'n' and not exists (select from pg_depend where (classid, objid, deptype) = (d.classid, d.objid, 'e'))
+union select pg_describe_object(tableoid, oid, 0) || ' (in a system schema)' from (
+        select tableoid, oid from pg_proc where oid > 16383 and pronamespace = 'pg_catalog'::regnamespace
+        union all select tableoid, oid from pg_operator where oid > 16383 and oprnamespace = 'pg_catalog'::regnamespace
+       ) as o where not exists (
+           select from pg_depend where classid = o.tableoid and objid = o.oid and deptype in ('e', 'i'))
+union select format('the options of user mapping %I on server %I (hidden from this role)', usename, srvname)
+  from pg_user_mappings where umoptions is null and not current_setting('is_superuser')::bool
+union select format('subscription %I (needs a superuser)', subname) from pg_subscription
+  join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
+ order by 1"""
+
 Properties = dict[str, Any]
-"""Keys: owner, provider, collate, ctype, locale, connection_limit, comment, privileges, settings."""
+"""The result of ``read_properties``."""
 
 READ_ONLY = "default_transaction_read_only"
 FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
@@ -94,7 +111,7 @@ _LIST_SETTINGS = frozenset(
 )
 """Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
 _LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")*)"|([^",]+))\s*(?:,|$)')
-_ALTERABLE_PROPERTIES = ("connection_limit", "comment", "privileges", "settings")
+_ALTERABLE_PROPERTIES = ("is_template", "connection_limit", "comment", "privileges", "settings")
 
 
 class CatalogTable(NamedTuple):
@@ -137,13 +154,12 @@ def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
                   extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
              from pg_catalog.pg_database where datname = current_database()"""
     )
-    extensions = session.execute("select extname, extversion from pg_catalog.pg_extension order by 1").fetchall()
     return ServerFacts(
         version=str(server_version).split()[0],
         major=int(major),
         encoding=str(encoding),
         disk_bytes=int(disk_bytes),
-        extensions={str(name): str(version) for name, version in extensions},
+        extensions=installed_versions(session),
         identity=_system_identifier(session),
         clock_offset_seconds=float(server_time) - now,
     )
@@ -186,6 +202,20 @@ def list_tables(session: SqlSession) -> list[CatalogTable]:
     return [CatalogTable(*row) for row in session.execute(_TABLES)]
 
 
+def count_free_connections(session: SqlSession) -> int:
+    """Return how many more sessions the limits of the server, the database and the role allow."""
+    ((free,),) = session.execute(
+        """with client as (select usesysid, datid from pg_stat_activity where usesysid > 0 and datid > 0)
+           select least(current_setting('max_connections')::int - (select count(*) from client)
+                        - case when rolsuper then 0 else current_setting('superuser_reserved_connections')::int end,
+                        case when not rolsuper then least(
+                            nullif(rolconnlimit, -1) - (select count(*) from client where usesysid = r.oid),
+                            nullif(datconnlimit, -1) - (select count(*) from client where datid = d.oid)) end)
+             from pg_roles r, pg_database d where rolname = session_user and datname = current_database()"""
+    )
+    return int(free)
+
+
 def is_replay_paused(session: SqlSession) -> bool:
     """Return whether the server is a standby with paused WAL replay."""
     row = session.execute(
@@ -217,11 +247,17 @@ def list_user_objects(session: SqlSession) -> list[tuple[str, str]]:
     return [(str(kind), str(name)) for kind, name in session.execute(_USER_OBJECTS)]
 
 
+def list_undumped_objects(session: SqlSession) -> list[str]:
+    """Describe the user's objects that pg_dump leaves out without an error."""
+    return [str(description) for (description,) in session.execute(_UNDUMPED_OBJECTS)]
+
+
 def list_required_roles(session: SqlSession) -> list[str]:
     """Return the roles in the database's ownerships, privileges and policies, and their members.
 
-    A login role may have all its privileges through membership. The bootstrap superuser is always included, because
-    PostgreSQL records no dependencies on it. If a column can hold roles, all are included.
+    A login role may have all its privileges through membership, also in a group that is a member of a predefined role
+    such as ``pg_read_all_data``. The bootstrap superuser is always included, because PostgreSQL records no
+    dependencies on it. If a column can hold roles, all are included.
     """
     rows = session.execute(
         """with recursive needed (oid) as (
@@ -234,19 +270,29 @@ def list_required_roles(session: SqlSession) -> list[str]:
                union select oid from pg_catalog.pg_roles where rolname !~ '^pg_' and exists (
                    select from pg_catalog.pg_attribute
                     where attrelid > 16383 and atttypid = any ('{regrole,regrole[],aclitem,aclitem[]}'::regtype[]))
+               union select setrole from pg_catalog.pg_db_role_setting s join pg_catalog.pg_database d
+                   on d.oid = s.setdatabase where datname = current_database()
                union select m.member from pg_catalog.pg_auth_members m join needed on m.roleid = needed.oid
+           ), parent (oid) as (
+               select oid from needed
+               union select m.roleid from pg_catalog.pg_auth_members m join parent on m.member = parent.oid
+           ), privileged (oid) as (
+               select oid from pg_catalog.pg_roles where rolname ~ '^pg_'
+               union select m.member from pg_catalog.pg_auth_members m join privileged on m.roleid = privileged.oid
            )
-           select rolname from pg_catalog.pg_roles join needed using (oid) order by 1"""
+           select rolname from pg_catalog.pg_roles where rolname !~ '^pg_'
+              and oid in (table needed union (table parent intersect table privileged)) order by 1"""
     )
     return [str(name) for (name,) in rows]
 
 
 def read_properties(session: SqlSession) -> Properties:
     """Return the current database's properties. Uses JSON because the catalog's columns vary by version."""
-    ((catalog, owner, comment),) = session.execute(
+    ((catalog, owner, comment, tablespace),) = session.execute(
         """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
-                  pg_catalog.shobj_description(d.oid, 'pg_database')
-             from pg_catalog.pg_database d where d.datname = current_database()"""
+                  pg_catalog.shobj_description(d.oid, 'pg_database'), t.spcname
+             from pg_catalog.pg_database d join pg_catalog.pg_tablespace t on t.oid = d.dattablespace
+            where d.datname = current_database()"""
     )
     privileges = session.execute(
         """select case a.grantee when 0 then null else pg_catalog.pg_get_userbyid(a.grantee) end,
@@ -266,6 +312,9 @@ def read_properties(session: SqlSession) -> Properties:
         "collate": catalog["datcollate"],
         "ctype": catalog["datctype"],
         "locale": catalog.get("datlocale") or catalog.get("daticulocale") or "",
+        "icu_rules": catalog.get("daticurules") or "",
+        "tablespace": tablespace,
+        "is_template": catalog["datistemplate"],
         "connection_limit": catalog["datconnlimit"],
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
@@ -287,6 +336,8 @@ def create_database_statement(name: str, encoding: str, original: Mapping[str, A
     provider = original["provider"]
     if provider != "libc" and original["locale"]:
         statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
+    if original.get("icu_rules"):
+        statement += f" icu_rules {quote_literal(original['icu_rules'])}"
     return statement
 
 
@@ -302,6 +353,8 @@ def property_statements(
     queries = []
     if original["connection_limit"] != -1 and current["connection_limit"] == -1:
         queries.append(f"alter database {database} connection limit {quote_literal(original['connection_limit'])}")
+    if original.get("is_template") and not current["is_template"]:
+        queries.append(f"alter database {database} is_template true")
     if original["comment"] and not current["comment"]:
         queries.append(f"comment on database {database} is {quote_literal(original['comment'])}")
     grants, existing = original["privileges"], current["privileges"]
@@ -345,7 +398,6 @@ def parse_list_setting(text: str) -> list[str]:
 
 def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
     """Describe the properties of a restored database that differ from the original."""
-    compared = ("owner", "provider", "collate", "ctype", "locale", *_ALTERABLE_PROPERTIES)
-    return [
-        f"{name} is {current[name]!r}, was {original[name]!r}" for name in compared if original[name] != current[name]
-    ]
+    compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
+    changed = [name for name in compared if name in original and original[name] != current[name]]
+    return [f"{name} is {current[name]!r}, was {original[name]!r}" for name in changed]

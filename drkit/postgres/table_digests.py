@@ -1,7 +1,8 @@
 """Per-table digests of a data script, for comparing a dump with its restored copy.
 
 The scripts come from ``pg_restore --data-only`` on the archive and ``pg_dump --data-only`` on the scratch server.
-Digests do not depend on the order of rows or columns, or on the partition that holds a row.
+Digests do not depend on the order of rows or columns, or on the partition that holds a row. Sequences are left to
+the fingerprint, which allows them to be ahead: refreshing a materialized view may advance one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from drkit.postgres.sql_session import RowTotals, order_by_name, split_identifie
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"
 _LARGE_OBJECTS = re.compile(rb"^SELECT pg_catalog\.(lo_open|lowrite|lo_create|lo_close)\(")
-_SEQUENCE = re.compile(rb"^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|false)\);$")
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,6 @@ class ScriptDigester:
 
     def __init__(self) -> None:
         self._tables: dict[str, RowTotals] = {}
-        self.sequences: dict[str, str] = {}
         self._large_objects = hashlib.sha256()
         self._large_object_lines = 0
         self._pending = b""
@@ -49,7 +48,7 @@ class ScriptDigester:
         self._pending = data
 
     def result(self) -> dict[str, TableDigest]:
-        """Return the digests of all tables, large objects and sequences.
+        """Return the digests of all tables and of the large objects.
 
         Raises:
             ValueError: the script ended inside a table's data.
@@ -58,8 +57,6 @@ class ScriptDigester:
             raise ValueError(f"the data of {self._table} is truncated")
         digests = {name: TableDigest(totals.rows, str(totals.checksum)) for name, totals in self._tables.items()}
         digests["(large objects)"] = TableDigest(self._large_object_lines, self._large_objects.hexdigest())
-        for name, value in self.sequences.items():
-            digests[f"(sequence {name})"] = TableDigest(1, value)
         return digests
 
     def _consume_rows(self, table: str, data: bytes) -> tuple[bytes, bool]:
@@ -95,8 +92,6 @@ class ScriptDigester:
         elif _LARGE_OBJECTS.match(statement):
             self._large_objects.update(statement + b"\n")
             self._large_object_lines += 1
-        elif sequence := _SEQUENCE.match(statement):
-            self.sequences[sequence[1].decode(errors="replace")] = f"{sequence[2].decode()} {sequence[3].decode()}"
 
 
 def diff_digests(archive: dict[str, TableDigest], server: dict[str, TableDigest]) -> list[str]:
@@ -106,8 +101,7 @@ def diff_digests(archive: dict[str, TableDigest], server: dict[str, TableDigest]
         if name not in server:
             problems.append(f"{name} is in the archive and not in the restored database")
         elif name not in archive:
-            # The dump of a standby has no data for unlogged tables and their sequences.
-            if server[name].lines and not server[name].checksum.endswith(" false"):
+            if server[name].lines:  # the dump of a standby has no data for unlogged tables
                 problems.append(f"{name} is in the restored database and not in the archive")
         elif archive[name] != server[name]:
             problems.append(

@@ -36,7 +36,7 @@ class RestoreRequest:
         mode: ``etcd``, ``manifests``, or empty to choose automatically.
         namespaces: pairs of old and new namespace names.
         expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
-        accept_incomplete: continue even if sources are missing, and restore dumps if the WAL cannot be recovered.
+        accept_incomplete: continue without missing sources or extensions, and with dumps if the WAL is unusable.
         accept_data_loss: start workloads even if their volumes have no backup.
         strict: fail if PostgreSQL refuses any object of a database. Resuming with ``accept_incomplete`` lifts it.
     """
@@ -91,5 +91,6 @@ class RestoreRequest:
             old_is_dead=self.old_is_dead or later.old_is_dead,
             switch_off=self.switch_off or later.switch_off,
             strict=later.strict or (self.strict and not later.accept_incomplete),
+            accept_incomplete=self.accept_incomplete or later.accept_incomplete,
             accept_data_loss=later.accept_data_loss,
         )

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import re
+import shutil
+import tempfile
+from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.sources.dsn_databases import open_dump
+from drkit.backup.verify_deep import restore_to_scratch
+from drkit.common.config.sections import PostgresqlConfig
+from drkit.common.progress import PlainReporter
+from drkit.lab.postgres import run_postgres
+from drkit.postgres import programs
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.scratch.start import start_scratch_server
 from drkit.restore.databases import load_and_verify, target_database
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.target_database import TargetDatabase
@@ -18,8 +29,9 @@ from tests.lab.test_pod_restore import FixedDestination, SilentTask
 from tests.unit.builders import source
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Iterator
 
+    from drkit.backup.verify_deep import ContentReport
     from drkit.lab.postgres import LabPostgres
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.load_dump import LoadResult
@@ -78,10 +90,10 @@ class CaseBackup:
     def load(self, access: Access, *, resumed: bool = False, strict: bool = False) -> LoadResult:
         return load_and_verify.load_dump(self.target(access), self.origin, sessions=2, resumed=resumed, strict=strict)
 
-    def restore(self, access: Access, *, resumed: bool = False) -> LoadResult:
+    def restore(self, access: Access, *, resumed: bool = False, accept_incomplete: bool = False) -> LoadResult:
         """Run the steps up to the publication, and return the result with the warnings of all."""
         target = self.target(access)
-        target_database.check_database(target, must_be_empty=not resumed)
+        target_database.check_database(target, must_be_empty=not resumed, accept_incomplete=accept_incomplete)
         load_and_verify.create_database(target)
         result = self.load(access, resumed=resumed)
         result.warnings += load_and_verify.analyze_database(target)
@@ -98,3 +110,29 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
         details = running.details()
     entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
     return CaseBackup(entry, DumpOrigin(vault, None, staging, SilentTask()))
+
+
+@contextmanager
+def start_server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
+    """Run a server that has the role ``shop``."""
+    directory = Path(tempfile.mkdtemp(dir=parent))
+    directory.chmod(0o755)
+    with run_postgres(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+        case_server = CaseServer(postgres, directory)
+        case_server.sql("create role shop login password 'shop-password'", "postgres")
+        yield case_server
+    shutil.rmtree(directory)
+
+
+def assert_reported(items: list[Any], patterns: list[str]) -> None:
+    """Assert that the sorted items match the patterns, one each."""
+    assert len(items) == len(patterns), items
+    for item, pattern in zip(sorted(map(str, items)), patterns, strict=True):
+        assert re.search(pattern, item)
+
+
+def verify_deep(backup: CaseBackup) -> ContentReport:
+    """Restore the backup into a scratch server."""
+    major = programs.client_major(backup.entry.details)
+    with start_scratch_server(major, PostgresqlConfig(), None, PlainReporter()) as scratch:
+        return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
-import tempfile
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,28 +16,29 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 import pytest
 
-from drkit.backup.verify_deep import restore_to_scratch
-from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.common.progress import PlainReporter
 from drkit.lab import packages
-from drkit.lab.postgres import run_postgres
 from drkit.postgres import programs
 from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.scratch.start import start_scratch_server
 from drkit.postgres.sql_session import StatementFailed, try_statement
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.single_table import TableRequest, restore_table
 from drkit.restore.databases.staging_database import staging_name
 from drkit.restore.databases.target_database import database_session
 from drkit.restore.nodes.restore_datastore import _load as load_datastore
-from tests.lab.dump_routes import NAME, ROUTES, CaseBackup, CaseServer, back_up
+from tests.lab.dump_routes import (
+    NAME,
+    ROUTES,
+    CaseServer,
+    assert_reported,
+    back_up,
+    start_server,
+    verify_deep,
+)
 from tests.unit.drill.probes.standby import standby
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from drkit.backup.verify_deep import ContentReport
 
 
 CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
@@ -57,43 +55,20 @@ OBSTACLES = ("default_transaction_read_only = on", "array_nulls = off", "transfo
 both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 
 
-@contextmanager
-def _server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
-    directory = Path(tempfile.mkdtemp(dir=parent))
-    directory.chmod(0o755)
-    with run_postgres(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
-        case_server = CaseServer(postgres, directory)
-        case_server.sql("create role shop login password 'shop-password'", "postgres")
-        yield case_server
-    shutil.rmtree(directory)
-
-
 @pytest.fixture(scope="module")
 def old_server(lab_directory: Path) -> Iterator[CaseServer]:
-    with _server(lab_directory, allow_in_place_tablespaces="on", timezone="America/Lima") as case_server:
+    with start_server(lab_directory, allow_in_place_tablespaces="on", timezone="America/Lima") as case_server:
         yield case_server
 
 
 @pytest.fixture(scope="module")
 def new_server(lab_directory: Path) -> Iterator[CaseServer]:
-    with _server(lab_directory, timezone="Pacific/Auckland", temp_file_limit="0") as case_server:
+    with start_server(lab_directory, timezone="Pacific/Auckland", temp_file_limit="0") as case_server:
         yield case_server
 
 
 def _directives(script: str, name: str) -> list[str]:
     return re.findall(rf"^-- {name}: (.*)", script, re.MULTILINE)
-
-
-def _assert_reported(items: list[Any], patterns: list[str]) -> None:
-    assert len(items) == len(patterns), items
-    for item, pattern in zip(sorted(map(str, items)), patterns, strict=True):
-        assert re.search(pattern, item)
-
-
-def _verify_deep(backup: CaseBackup) -> ContentReport:
-    major = programs.client_major(backup.entry.details)
-    with start_scratch_server(major, PostgresqlConfig(), None, PlainReporter()) as scratch:
-        return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)
 
 
 def _create_case(case_server: CaseServer, case: str) -> str:
@@ -120,8 +95,8 @@ def test_restore(
     if exists:
         new_server.create(";".join(f"alter database {NAME} set {setting}" for setting in OBSTACLES))
     result = back_up(old_server.access(route), tmp_path, content=not exists).restore(new_server.access(route))
-    _assert_reported(result.refused, _directives(script, "REFUSED"))
-    _assert_reported(result.warnings, _directives(script, "WARNING"))
+    assert_reported(result.refused, _directives(script, "REFUSED"))
+    assert_reported(result.warnings, _directives(script, "WARNING"))
     assert new_server.databases() == [NAME]
     for case_server in (old_server, new_server):
         case_server.sql(f"alter database {NAME} reset all; alter database {NAME} set timezone = 'UTC'", "postgres")
@@ -135,9 +110,9 @@ def test_restore(
 @pytest.mark.parametrize("case", sorted(CASES.keys() - {"many_large_objects"}))
 def test_deep_verification(old_server: CaseServer, tmp_path: Path, case: str) -> None:
     script = _create_case(old_server, case)
-    report = _verify_deep(back_up(old_server.access(), tmp_path))
+    report = verify_deep(back_up(old_server.access(), tmp_path))
     assert report.problems == report.warnings == ()
-    _assert_reported(list(report.refused), _directives(script, "REFUSED"))
+    assert_reported(list(report.refused), _directives(script, "REFUSED"))
 
 
 @both_routes
@@ -155,7 +130,7 @@ def test_server_settings_apply_and_tablespaces_fall_back(
         old_server.sql("drop tablespace fast", "postgres")
     new_server.clear()
     result = backup.restore(new_server.access(route))
-    _assert_reported([*result.refused, *result.warnings], ["tablespace fast is not available"])
+    assert_reported([*result.refused, *result.warnings], ["tablespace fast is not available"])
     assert new_server.sql("table days") == [("2026-02-28",)]
 
 
@@ -169,7 +144,7 @@ def test_owner_restores_into_a_prepared_database(
     new_server.create(prepared, "owner shop")
     result = back_up(old_server.access(), tmp_path).restore(new_server.access(user="shop"))
     assert result.refused == []
-    _assert_reported(result.warnings, ["skipped the comment on EXTENSION pgcrypto: must be owner"])
+    assert_reported(result.warnings, ["skipped the comment on EXTENSION pgcrypto: must be owner"])
     assert new_server.sql("select relforcerowsecurity from pg_class where relname = 'invoice'") == [(True,)]
 
 
@@ -181,7 +156,7 @@ def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: 
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
     assert load_and_verify.create_roles(backup.target(access).destination, script, None, refused.append) == []
     assert [item.statement for item in refused] == ["CREATE ROLE clerk;", "ALTER ROLE clerk PASSWORD '…';"]
-    _assert_reported(backup.restore(access).refused, ["owner of TABLE public.item: must be"])
+    assert_reported(backup.restore(access).refused, ["owner of TABLE public.item: must be"])
 
 
 @both_routes
@@ -193,11 +168,11 @@ def test_refused_table_does_not_cost_the_others(
     new_server.clear()
     backup = back_up(old_server.access(route), tmp_path)
     result = backup.restore(new_server.access(route))
-    assert result.missing == ["public.odd"]
+    assert result.missing == {"public.odd": 1}
     assert {"table public.odd", "rows of public.odd"} <= {item.what for item in result.refused}
     assert new_server.sql("select count(*) from invoice") == [(100,)]
     with pytest.raises(VerificationFailed, match="only_here"):
-        _verify_deep(backup)
+        verify_deep(backup)
 
 
 @pytest.fixture
@@ -229,7 +204,7 @@ def test_extension_bound_to_the_database_name(
     backup = back_up(old_server.access(route), tmp_path)
     assert backup.restore(new_server.access(route)).refused == []
     assert (new_server.databases(), new_server.sql("table task")) == ([NAME], [(1,)])
-    report = _verify_deep(backup)
+    report = verify_deep(backup)
     assert report.problems == ()
     assert "a scratch server cannot test extension" in report.warnings[0]
 
@@ -252,7 +227,7 @@ def test_newer_client_programs(
 ) -> None:
     majors, find = two_versions, programs.find_client
     monkeypatch.setattr(programs, "find_client", lambda name, _, extra: find(name, majors[-1], extra))
-    with _server(lab_directory, majors[0]) as case_server:
+    with start_server(lab_directory, majors[0]) as case_server:
         case_server.create(INVOICES + "create index on invoice (id)")
         backup = back_up(case_server.access(), tmp_path)
         assert f"needs pg_restore {majors[-1]}" in backup.entry.details["warnings"][0]
@@ -261,7 +236,7 @@ def test_newer_client_programs(
             assert backup.restore(case_server.access()).refused == []
         request = TableRequest(table="invoice", new_name="copy")
         assert restore_table(backup.target(case_server.access()), backup.origin, request)[1] == 100
-    assert _verify_deep(backup).problems == ()
+    assert verify_deep(backup).problems == ()
 
 
 def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseServer, tmp_path: Path) -> None:
@@ -269,11 +244,11 @@ def test_unlogged_table_on_a_standby(old_server: CaseServer, new_server: CaseSer
     old_server.sql("create database drkit_drill", "postgres")
     with standby(old_server.postgres, old_server.directory / "standby") as dsn:
         backup = back_up(NetworkDatabase(dsn.with_database(NAME), None, ()), tmp_path)
-    _assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
+    assert_reported(backup.entry.details["warnings"], ["will be empty: public.basket"])
     new_server.clear()
     assert backup.restore(new_server.access()).refused == []
     assert new_server.sql("table basket") == []
-    assert _verify_deep(backup).problems == ()
+    assert verify_deep(backup).problems == ()
 
 
 @both_routes

@@ -66,6 +66,8 @@ ATTACKS = {
         create materialized view plain as select 1 as v;
         create function as_text(plain) returns text language sql as 'select public.trap()::text';
         create cast (plain as text) with function as_text(plain)""",
+    "generated column": """alter table item add g int generated always as (id + trap()) stored, add check (id > trap());
+        alter database {database} set constraint_exclusion = on""",
     "statistics": "create statistics estimate on (id + trap()) from item; analyze item",
     "views, domains and defaults": """create view plain as select trap();
         create materialized view stored as select trap();

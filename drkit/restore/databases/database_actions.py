@@ -96,7 +96,11 @@ class DatabaseRestore:
         problems: list[DrkitError] = []
         for step in self._steps(database_plan.LOAD):
             try:
-                target_database.check_database(self._target_database(step), must_be_empty=step.id not in history.steps)
+                target_database.check_database(
+                    self._target_database(step),
+                    must_be_empty=step.id not in history.steps,
+                    accept_incomplete=self._plan.request.accept_incomplete,
+                )
             except (TargetNotEmpty, PreflightFailed) as error:
                 problems.append(error)
         if problems:
@@ -163,7 +167,7 @@ def _load(
     _warn(call, database, result.warnings)
     for item in result.refused:
         call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.statement)
-    return {"missing_data": result.missing} if result.missing else {}
+    return {"missing_data": [list(item) for item in result.missing.items()]} if result.missing else {}
 
 
 def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> None:
@@ -174,11 +178,13 @@ def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> 
 def _verify(call: StepCall, database: TargetDatabase) -> None:
     fingerprint = database.source.details["fingerprint"]
     # The journal masks secrets, even inside names.
-    reported = {mask(name) for step in call.step.needs for name in call.results.get(step, {}).get("missing_data", ())}
-    missing = [name for name in (*fingerprint["tables"], *fingerprint["sequences"]) if mask(name) in reported]
+    results = (call.results.get(step, {}) for step in call.step.needs)
+    reported = {mask(name): rows for result in results for name, rows in result.get("missing_data", ())}
+    names = (*fingerprint["tables"], *fingerprint["sequences"])
+    missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
     _warn(call, database, load_and_verify.verify_database(database, missing))
     has_checksums = any("checksum" in table for table in fingerprint["tables"].values())
-    compared = "row counts and checksums" if has_checksums else "row counts"
+    compared = "row counts and checksums" if has_checksums and not any(missing.values()) else "row counts"
     call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
 
 
@@ -241,7 +247,8 @@ class PodDatabaseSteps:
     def _create(self, call: StepCall) -> None:
         database = self._target_database(call)
         # This also holds on a retry: the restore puts nothing under the final name before the load step.
-        target_database.check_database(database, must_be_empty=True)
+        accepted = self._context.plan.request.accept_incomplete
+        target_database.check_database(database, must_be_empty=True, accept_incomplete=accepted)
         for difference in load_and_verify.create_database(database):
             call.warn(difference)
 

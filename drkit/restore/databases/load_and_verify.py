@@ -13,7 +13,7 @@ from drkit.common import process
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.text_format import first_lines
 from drkit.points.archive_reader import open_stored_dump
-from drkit.postgres import fingerprints, roles, system_catalog
+from drkit.postgres import background_jobs, fingerprints, roles, system_catalog
 from drkit.postgres.load_dump import DumpLoad, LoadResult, RefusedObject, hide_credentials
 from drkit.postgres.programs import client_major
 from drkit.postgres.source_settings import owner_settings, set_statement
@@ -52,7 +52,7 @@ from drkit.restore.databases.target_database import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
@@ -195,6 +195,7 @@ def rename_database(database: TargetDatabase) -> None:
             rename_staging(session, server)
         with database_session(server) as session:
             remove_marker(session)
+            background_jobs.resume(session)
             wait_for_replicas(session)
 
     retry_on_failover(database.destination, step)
@@ -363,7 +364,7 @@ class _DatabaseLoad:
             is_partial = self.resumed and find_marker(session)
             if not is_partial:
                 has_objects = self.resumed and system_catalog.list_user_objects(session)
-                if has_objects and not fingerprints.compare_restored(session, self.database.source.details, ()):
+                if has_objects and not fingerprints.compare_restored(session, self.database.source.details):
                     return LoadResult()
                 require_empty(session, self.server)
             with self._open(self.server, session) as load:
@@ -419,11 +420,11 @@ def analyze_database(database: TargetDatabase) -> list[str]:
     return retry_on_failover(database.destination, step)
 
 
-def verify_database(database: TargetDatabase, missing: Collection[str] = ()) -> list[str]:
+def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None = None) -> list[str]:
     """Compare the database's fingerprint with the one recorded at backup time, and return warnings.
 
     Args:
-        missing: the tables and sequences whose data the load has reported as refused.
+        missing: the tables and sequences whose data the load has reported as refused, with the number of rows.
 
     Raises:
         VerificationFailed: the fingerprints differ.
@@ -433,7 +434,7 @@ def verify_database(database: TargetDatabase, missing: Collection[str] = ()) -> 
         restored = _staging_or_final(server)
         with database_session(restored) as session:
             mismatches = fingerprints.compare_restored(session, database.source.details, missing)
-            warnings = fingerprints.compare_restored_views(session, database.source.details)
+            warnings = fingerprints.compare_computed(session, database.source.details)
             if not mismatches:
                 mark_verified(session, server)
                 wait_for_replicas(session)

@@ -12,7 +12,7 @@ from drkit.cluster import cnpg
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
-from drkit.postgres import system_catalog
+from drkit.postgres import extensions, system_catalog
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.programs import client_major, major_version
 from drkit.postgres.source_settings import neutralize_session
@@ -57,8 +57,11 @@ class TargetDatabase:
         return major_version(self.source.details["versions"]["postgresql"])
 
 
-def check_database(database: TargetDatabase, *, must_be_empty: bool) -> None:
+def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_incomplete: bool = False) -> None:
     """Check that the dump can be restored into the database, without changing anything.
+
+    Args:
+        accept_incomplete: continue although tables need an extension that the server does not have.
 
     Raises:
         TargetNotEmpty: the database contains objects.
@@ -66,15 +69,42 @@ def check_database(database: TargetDatabase, *, must_be_empty: bool) -> None:
     """
     server = current_server(database.destination)
     with maintenance_session(server) as session:
+        _require_primary(session, server)
         _check_versions(session, server, database)
+        if not accept_incomplete:
+            _require_extensions(session, server, database)
         exists = database_exists(session, server.database)
         if not exists:
             _require_createdb(session, server)
     if exists:
         with database_session(server) as session:
             _check_encoding(session, server, database)
+            _require_create(session, server)
             if must_be_empty:
                 require_empty(session, server)
+
+
+def _require_primary(session: SqlSession, server: DatabaseServer) -> None:
+    if fetch_one(session, "select pg_is_in_recovery()")[0]:
+        raise PreflightFailed(
+            f"{server.display_name} is a standby, which accepts no writes",
+            "restore to the primary, or promote this server",
+            transient=True,
+        )
+
+
+def _require_create(session: SqlSession, server: DatabaseServer) -> None:
+    allowed, user = fetch_one(
+        session,
+        """select has_database_privilege(current_database(), 'create')
+                  or exists (select from pg_namespace where nspname = 'public' and has_schema_privilege(oid, 'create')),
+                  current_user""",
+    )
+    if not allowed:
+        raise PreflightFailed(
+            f"{server.display_name}: {user} may not create objects in the database",
+            f'run as an administrator: alter database "{server.database}" owner to "{user}"',
+        )
 
 
 def _check_versions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
@@ -86,12 +116,13 @@ def _check_versions(session: SqlSession, server: DatabaseServer, database: Targe
         )
     details = database.source.details
     server.check_can_load(max(major, client_major(details)), details["dump_format"], details.get("disk_bytes"))
-    available = {str(name) for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
-    missing = sorted(set(details["versions"]["extensions"]) - available)
-    if missing:
+
+
+def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    if missing := extensions.list_missing(session, database.source.details):
         raise PreflightFailed(
-            f"{server.display_name} is missing the extensions {', '.join(missing)}",
-            "install their packages on that server",
+            f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
+            "install their packages on that server; or restore all other tables with --accept-incomplete",
         )
 
 

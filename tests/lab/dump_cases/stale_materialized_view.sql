@@ -7,6 +7,6 @@ create materialized view unused as select 1 with no data;
 update stock set amount = 0 where amount = 1;
 -- CHECK: select count(*) from stock
 -- REFUSED: materialized view data public.price: division by zero
--- WARNING: public.price cannot be compared
--- WARNING: public.total was refreshed and has other contents
+-- WARNING: public.price: not compared
+-- WARNING: public.total: computed again, with other contents
 -- REPAIR: delete from stock where amount = 0

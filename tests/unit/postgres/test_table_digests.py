@@ -76,9 +76,7 @@ def test_each_table_has_the_digest_of_its_lines() -> None:
     assert DIGESTS['"we ird"."new\nline ""quoted"""'] == TableDigest(4, _checksum(tricky_rows))
     assert DIGESTS["public.no_columns"] == TableDigest(2, _checksum(b"\n\n"))
     assert DIGESTS["(large objects)"].lines == 3
-    assert DIGESTS["(sequence public.\"it''s a seq\")"] == TableDigest(1, "42 true")
-    assert DIGESTS["(sequence public.other)"] == TableDigest(1, "-7 false")
-    assert len(DIGESTS) == 7
+    assert len(DIGESTS) == 5
 
 
 @given(st.lists(st.integers(0, len(SCRIPT)), max_size=30))
