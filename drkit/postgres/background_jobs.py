@@ -1,7 +1,8 @@
 """Keep a loaded database from changing itself before it is verified.
 
 Login triggers, pg_cron and TimescaleDB all act without a client's request. The load suspends them, and the restore
-resumes them once the database has its final name. This needs a superuser.
+resumes them once the database has its final name. This needs a superuser. A materialized view whose refresh would
+write to a table stays empty.
 """
 
 from __future__ import annotations
@@ -38,6 +39,16 @@ do $$ begin
     end if;
     truncate cron.drkit_jobs;
 end $$;"""
+_WRITES = b"""(select coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0)::text
+    from pg_stat_xact_user_tables join pg_class c on c.oid = relid where relkind = 'r')"""
+_COUNT_WRITES = b"set local search_path = ''; select set_config('drkit.writes', %s, true);\n" % _WRITES
+_REFUSE_WRITES = (
+    b"""
+do $$ begin if current_setting('drkit.writes') <> %s then
+    raise 'its query writes to a table, which would then differ from the backup';
+end if; end $$;"""
+    % _WRITES
+)
 _RESUME = """do $$ declare timescaledb regnamespace; begin
     if exists (select from pg_settings where name = 'event_triggers' and reset_val = 'off')
        and current_setting('is_superuser')::bool then
@@ -60,12 +71,14 @@ end $$"""
 
 
 def suspend(toc: Toc, entry: TocEntry, details: Mapping[str, Any], *, is_superuser: bool) -> TocEntry:
-    """Return the entry, changed so that the jobs which it restores do not start."""
+    """Return the entry, changed so that what it restores does not write to tables."""
     if entry.kind == "EVENT TRIGGER" and b" ON login\n" in entry.definition:
         return replace(entry, definition=entry.definition + _SUSPEND_LOGIN_TRIGGERS)
     if entry.kind == "EXTENSION" and entry.tag == b"timescaledb":  # its catalog fits only the version that was dumped
         version = toc.encode(f" VERSION {quote_literal(details['versions']['extensions']['timescaledb'])};")
         return replace(entry, definition=entry.definition.rstrip(b";\n") + version + _SUSPEND_TIMESCALEDB)
+    if entry.kind == "MATERIALIZED VIEW DATA":
+        return replace(entry, definition=_COUNT_WRITES + entry.definition + _REFUSE_WRITES)
     has_cron = is_superuser and "pg_cron" in details["versions"]["extensions"]
     if has_cron and entry.kind == TABLE_DATA and toc.name(entry) == ("cron", "job"):
         return replace(entry, copy=_SUSPEND_CRON + entry.copy.replace(b"COPY cron.job ", b"COPY cron.drkit_jobs "))

@@ -336,7 +336,7 @@ def _compare_computed(
             warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")
             continue
         if name not in columns:
-            warnings.append(f"{what}: not compared, because the restore could not compute the values")
+            warnings.append(f"{what}: not compared, because the restore did not compute the values")
             continue
         try:
             ((actual,),) = session.execute(_DIGEST.format(name=name, columns=columns[name]))

@@ -214,7 +214,10 @@ class DumpLoad:
         if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
             move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
             entry = replace(entry, definition=entry.definition + self._toc.encode(move))
-        entry = background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
+        entry = self._with_settings(entry)
+        return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
+
+    def _with_settings(self, entry: TocEntry) -> TocEntry:
         if entry.kind == TABLE_DATA:
             return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
         has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.cli.checks import service_checks
+from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
 from drkit.lab import packages
@@ -235,7 +236,7 @@ def test_check_warns_of_missing_client_programs(
 ) -> None:
     site.write({"shop": database()})
     (check,) = service_checks.database_checks(load_config(site.config))
-    assert not check.run().warning
+    assert "missing" not in str(check.action())
     newer = site.path / "bin/pg_dump"
     newer.parent.mkdir()
     newer.write_text(f"#!/bin/sh\necho 'pg_dump (PostgreSQL) {postgres.major + 1}.0'\n")
@@ -244,9 +245,10 @@ def test_check_warns_of_missing_client_programs(
     monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
     programs._find_installed.cache_clear()
     try:
-        note = check.run()
+        note = check.action()
     finally:
         programs._find_installed.cache_clear()
+    assert isinstance(note, CheckNote)
     assert note.warning
     assert f"postgresql-client-{postgres.major}" in note.hint
 

@@ -455,3 +455,10 @@ def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: py
     assert incremental is not None
     assert incremental.size < full.size / 2
     assert shop.recovered() == ["between", "after"]
+
+
+def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
+    with shop.stream.connect() as primary, primary.session() as session:
+        replace(primary, volume_bytes=2 * 1024**3).require_safe_settings(session)
+        with pytest.raises(PreflightFailed, match="more than half of the volume"):
+            replace(primary, volume_bytes=2 * 1024**3 - 2).require_safe_settings(session)
