@@ -39,6 +39,8 @@ _RUNS = {rows: re.compile(rb"\0..\0\0[^\n]*+\n" * rows + rb"(?=\0)", re.DOTALL) 
 _ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
 _SHORT_ROW_BYTES = 1024
 _TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
+_NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
+"""Reserved since version 16. pg_dump prints keywords in upper case, so this is a name."""
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
 _COLUMN_DEFAULT = re.compile(
     r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+) DEFAULT (.*?)'
@@ -141,6 +143,20 @@ def copy_archive(toc: Toc, entry: TocEntry, copies: Sequence[bytes]) -> bytes:
     entries = (replace(entry, id=first + index, dependencies=(), location=location) for index in range(len(copies)))
     blocks = (b"\1" + _integer(number) + _string(data) + _integer(0) for number, data in enumerate(copies, first))
     return custom.serialize(entries, session_setup="") + b"".join(blocks)
+
+
+def for_newer_servers(entry: TocEntry) -> TocEntry:
+    """Return the entry in a spelling that newer servers accept too, with the same meaning."""
+    definition = entry.definition
+    if entry.kind == "TABLE" and b"\nPARTITION BY " in definition:  # it had no effect, and version 18 refuses it
+        definition = definition.replace(b"CREATE UNLOGGED TABLE ", b"CREATE TABLE ", 1)
+    if entry.kind in ("FUNCTION", "PROCEDURE") or b"system_user" not in definition + entry.copy:
+        return entry if definition is entry.definition else replace(entry, definition=definition)
+
+    def quote(text: bytes) -> bytes:
+        return _NEWLY_RESERVED.sub(lambda match: b'"%s"' % match[1] if match[1] else match[0], text)
+
+    return replace(entry, definition=quote(definition), copy=quote(entry.copy))
 
 
 def list_items(statement: str) -> Iterator[str]:

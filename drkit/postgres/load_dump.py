@@ -18,6 +18,7 @@ from drkit.postgres.dump_format import (
     PRE_DATA,
     SEQUENCE_SET,
     TABLE_DATA,
+    for_newer_servers,
     split_expressions,
     statement_entry,
 )
@@ -214,7 +215,7 @@ class DumpLoad:
         if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
             move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
             entry = replace(entry, definition=entry.definition + self._toc.encode(move))
-        entry = self._with_settings(entry)
+        entry = self._with_settings(for_newer_servers(entry))
         return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
 
     def _with_settings(self, entry: TocEntry) -> TocEntry:

@@ -241,7 +241,7 @@ def test_check_warns_of_missing_client_programs(
     newer.parent.mkdir()
     newer.write_text(f"#!/bin/sh\necho 'pg_dump (PostgreSQL) {postgres.major + 1}.0'\n")
     newer.chmod(0o755)
-    monkeypatch.setenv("PATH", str(newer.parent))
+    monkeypatch.setenv("PATH", f"{newer.parent}:/usr/bin")
     monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
     programs._find_installed.cache_clear()
     try:
@@ -279,6 +279,17 @@ def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, ro
         assert server.sql("select 'b' < 'a'") == [(True,)]
         assert server.sql("select count(*) from login") < server.sql("select count(*) from login")
     assert verify_deep(backup).problems == ()
+
+
+@pytest.mark.usefixtures("version_17")
+def test_newer_target(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+    source.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
+        create index on job ("system_user"); create view users as table job;
+        create unlogged table cache (id int) partition by list (id); create table rest partition of cache default""")
+    backup = back_up(source.access(), tmp_path)
+    with start_server(lab_directory) as newer:
+        assert backup.restore(newer.access()).refused == []
+        assert newer.sql("table users") == [("system_user",)]
 
 
 def _require_extension(server: CaseServer, name: str) -> None:
