@@ -14,7 +14,7 @@ from fnmatch import fnmatchcase
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from drkit.common.config.sections import GROUPS
+from drkit.common.config.sections import SOURCE_GROUPS
 from drkit.common.text_format import join_truncated, printable
 from drkit.points.descriptor import Shrinkage
 from drkit.points.selection import REMOVABLE_KINDS, backup_group
@@ -72,7 +72,7 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
     Only this vault's archives count. Otherwise two vaults would each keep a point because the other does.
     """
     reasons: dict[str, str] = {}
-    for source_group in GROUPS:
+    for source_group in SOURCE_GROUPS:
         in_group = (point for point in points if _has_group(point, vault, source_group))
         reasons = _apply_rules([_Candidate(point, vault, source_group) for point in in_group], rules) | reasons
     for point in points:
@@ -183,7 +183,7 @@ def measure_content(source: SourceEntry) -> Counts:
     if source.kind == "command":
         return {details.get("unit", "rows"): details.get("counts", {}), "bytes": {"": source.size}}
     if source.kind == "volumes":
-        return {unit: {"": details.get(unit, 0)} for unit in ("files", "bytes")}
+        return {"files": {"": details.get("files") or 0}, "bytes": {"": details.get("bytes", 0)}}
     kinds = details.get("kinds", {})
     return {"objects": {name: kind["objects"] for name, kind in kinds.items() if name not in _TRANSIENT_OBJECTS}}
 

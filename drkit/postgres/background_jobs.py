@@ -8,14 +8,13 @@ write to a table stays empty.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.postgres.dump_format import TABLE_DATA
 from drkit.postgres.sql_session import quote_literal
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.dump_format import Toc, TocEntry
     from drkit.postgres.sql_session import SqlSession
 
@@ -70,7 +69,7 @@ _RESUME = """do $$ declare timescaledb regnamespace; begin
 end $$"""
 
 
-def suspend(toc: Toc, entry: TocEntry, details: Mapping[str, Any], *, is_superuser: bool) -> TocEntry:
+def suspend(toc: Toc, entry: TocEntry, details: SourceDetails, *, is_superuser: bool) -> TocEntry:
     """Return the entry, changed so that what it restores does not write to tables."""
     if entry.kind == "EVENT TRIGGER" and b" ON login\n" in entry.definition:
         return replace(entry, definition=entry.definition + _SUSPEND_LOGIN_TRIGGERS)

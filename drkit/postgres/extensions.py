@@ -9,6 +9,7 @@ from drkit.postgres.sql_session import quote_identifier, quote_literal, split_id
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.sql_session import SqlSession
 
 
@@ -45,7 +46,7 @@ def installed_versions(session: SqlSession) -> dict[str, str]:
     return {str(name): str(version) for name, version in rows}
 
 
-def list_missing(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+def list_missing(session: SqlSession, details: SourceDetails) -> list[str]:
     """Return the extensions that the server cannot create, and without which rows of the dump would be refused."""
     available = {name for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
     needed = details.get("extensions", {}).get("needed_for_rows", details["versions"]["extensions"])
@@ -57,7 +58,7 @@ def list_missing(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
     return sorted(missing)
 
 
-def describe_changed_versions(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+def describe_changed_versions(session: SqlSession, details: SourceDetails) -> list[str]:
     """Return a warning for each extension that has another version. A dump creates the server's default one."""
     original = details["versions"]["extensions"]
     return [
@@ -76,11 +77,11 @@ def move_statement(session: SqlSession, name: str, definition: str) -> str:
     return f"ALTER EXTENSION {quote_identifier(name)} SET SCHEMA {schema};"
 
 
-def _tables(details: Mapping[str, Any]) -> Mapping[str, str]:
+def _tables(details: SourceDetails) -> Mapping[str, str]:
     return dict(details.get("extensions", {}).get("tables", {}))  # absent from older backups
 
 
-def list_lost_tables(session: SqlSession, details: Mapping[str, Any]) -> list[tuple[str, str]]:
+def list_lost_tables(session: SqlSession, details: SourceDetails) -> list[tuple[str, str]]:
     """Return the tables that were added to an extension by hand, and that extension. No dump has them."""
     if not _tables(details):
         return []
@@ -89,7 +90,7 @@ def list_lost_tables(session: SqlSession, details: Mapping[str, Any]) -> list[tu
     return [(table, name) for table, name in _tables(details).items() if name in unchanged and table not in created]
 
 
-def require_tables_statement(details: Mapping[str, Any]) -> str:
+def require_tables_statement(details: SourceDetails) -> str:
     """Return a statement that fails if a table of an extension is missing."""
     return f"select {', '.join(f'{quote_literal(table)}::pg_catalog.regclass' for table in _tables(details))};"
 

@@ -29,6 +29,7 @@ from drkit.postgres.system_catalog import HAS_PLANNED_CODE
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.sql_session import ManagedSession, SqlSession
     from drkit.postgres.system_catalog import CatalogTable
 
@@ -101,9 +102,7 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(
-    session: ManagedSession, *, content: bool, original: Mapping[str, Any] | None = None
-) -> Fingerprint:
+def take_fingerprint(session: ManagedSession, *, content: bool, original: SourceDetails | None = None) -> Fingerprint:
     """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
@@ -170,7 +169,7 @@ def count_large_objects(session: SqlSession) -> int:
 
 
 def compare_restored(
-    session: ManagedSession, details: Mapping[str, Any], missing: Mapping[str, int] | None = None
+    session: ManagedSession, details: SourceDetails, missing: Mapping[str, int] | None = None
 ) -> list[str]:
     """Describe how a restored database differs from the fingerprint in a dump's details.
 
@@ -197,7 +196,7 @@ def compare_restored(
     return diff_fingerprints({**expected, "tables": tables, "sequences": sequences}, actual)
 
 
-def compare_computed(session: SqlSession, details: Mapping[str, Any]) -> list[str]:
+def compare_computed(session: SqlSession, details: SourceDetails) -> list[str]:
     """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
     views, tables = (details["fingerprint"].get(key, {}) for key in ("materialized_views", "generated_columns"))
     label = "generated columns of {name}"

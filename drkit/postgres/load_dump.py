@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from drkit.common.text_format import join_truncated
 from drkit.postgres import background_jobs, extensions, pg_restore
@@ -35,8 +35,9 @@ from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_
 from drkit.postgres.system_catalog import count_free_connections
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
+    from drkit.common.source_details import SourceDetails
     from drkit.postgres.dump_format import TocEntry
     from drkit.postgres.pg_restore import PgRestore, RestoreError, StoredDump
     from drkit.postgres.sql_session import SqlSession
@@ -119,7 +120,7 @@ class DumpLoad:
         details: the dump's details from the descriptor.
     """
 
-    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: Mapping[str, Any]) -> None:
+    def __init__(self, dump: StoredDump, program: PgRestore, session: SqlSession, details: SourceDetails) -> None:
         self._dump, self._program, self._session, self._details = dump, program, session, details
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}

@@ -14,11 +14,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from pydantic import TypeAdapter
 
 from drkit.backup import final_backup
+from drkit.backup.prune import RESUME_PERIOD
 from drkit.backup.sources.cnpg_databases import LIST_DATABASES
 from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.wal_archiver import WalSpool, run_or_request
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import BinaryIO
 
+    from drkit.common.source_details import SourceDetails
     from drkit.points.catalog import Catalog
     from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
     from drkit.postgres.scratch.server import ScratchServer
@@ -51,7 +53,6 @@ if TYPE_CHECKING:
 RECOVERED = "(recovered)"
 """The vault of recovered sources. No configured vault can have this name."""
 _DESCRIPTOR = "descriptor.json"
-_RESUME_PERIOD = timedelta(days=14)
 _BLOCK_BYTES = 1024 * 1024
 _LIST_UNLOGGED_TABLES = (
     "select oid::regclass::text from pg_class where relkind = 'r' and relpersistence = 'u' order by 1 limit 10"
@@ -142,7 +143,7 @@ class PointInTimeRecovery:
         for directory in self._root.glob("*.*"):
             point, _, pid = directory.name.partition(".")
             is_running = int(pid) != os.getpid() and state.pid_exists(int(pid))
-            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - _RESUME_PERIOD):
+            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - RESUME_PERIOD):
                 shutil.rmtree(directory, ignore_errors=True)
 
     def _store_local_wal(self) -> None:
@@ -242,7 +243,7 @@ class PointInTimeRecovery:
             directory = self._root / f"{point}.{os.getpid()}"
             directory.mkdir(mode=0o700, parents=True)
             sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
-            details: dict[str, Any] = {"passwords": True}
+            details: SourceDetails = {"passwords": True}
             if physical and cluster and cluster.databases is None:
                 details["physical"] = _export_files(scratch, directory, window)
             options = ("--globals-only", "--no-tablespaces", "--encoding=SQL_ASCII", "--database=template1")
@@ -263,7 +264,7 @@ class PointInTimeRecovery:
             present = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
         databases = {f"database/{choice.stream}/{name}": name for name in present} if is_cnpg else {}
         # The planner recognizes the databases of CloudNativePG by this detail.
-        instance = {"instance": RECOVERED} if is_cnpg else {}
+        instance: SourceDetails = {"instance": {"role": RECOVERED}} if is_cnpg else {}
         sources = []
         for source, name in {**choice.databases, **databases}.items():
             if not self._is_selected(source):
@@ -282,7 +283,9 @@ class PointInTimeRecovery:
         access = _RecoveredDatabase(scratch.dsn(database), None, (), scratch=scratch)
         content = self._archive.config.proofs == "content"
         with self._archive.reporter.task(f"reading {source}"), open_dump(access, content=content) as dump:
-            return replace(_save_source(dump, source, "database.dump", directory), details=dump.details())
+            return replace(
+                _save_source(dump, source, "database.dump", directory), details=cast("SourceDetails", dump.details())
+            )
 
 
 def _dump_times(catalog: Catalog, sources: set[str]) -> list[datetime]:
