@@ -27,6 +27,7 @@ class SourceDetails(TypedDict, total=False):
 
     # database, and a datastore in PostgreSQL; see drkit.postgres.dump.DumpFacts
     fingerprint: dict[str, Any]
+    extensions: dict[str, Any]
     roles: list[str]
     encoding: str
     disk_bytes: int
