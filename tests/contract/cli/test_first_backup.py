@@ -79,7 +79,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
     assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
-    unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=14)
+    unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=15)
     assert f"did you mean --only database/{small_database}?" in unprefixed.stderr
     with site.connect(target) as connection:
         assert connection.execute("select count(*) from customer").fetchone() == (500,)
