@@ -50,9 +50,7 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=testbed.directory)))
         directory.chmod(0o711)
-        server = stack.enter_context(
-            postgres.run_postgres(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"})
-        )
+        server = stack.enter_context(postgres.server(directory, settings={**SETTINGS, "max_slot_wal_keep_size": "2GB"}))
         source, box = replace(testbed, directory=directory, postgres=server, rows=rows), testbed.box
         create_accounts(source, _NAME, seed=0.5)
         ssh = {"key": str(box.key), "known_hosts": str(box.known_hosts)}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from bench.meter import Meter
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.lab.postgres import run_postgres
+from drkit.lab import postgres as lab_postgres
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.postgres import programs
 from drkit.vault.borg import find_borg
@@ -124,7 +124,7 @@ def start_testbed(rows: int, idle_timeout: float) -> Iterator[Testbed]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="drkit-bench-")))
         directory.chmod(0o711)  # the server may run as another user
-        postgres = stack.enter_context(run_postgres(directory, settings=SETTINGS))
+        postgres = stack.enter_context(lab_postgres.server(directory, settings=SETTINGS))
         box = stack.enter_context(run_borg_server(directory))
         meter = Meter(_pids(directory, box), sessions="sshd", idle_timeout=idle_timeout)
         testbed = Testbed(directory, postgres, box, meter, rows)

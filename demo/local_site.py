@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from demo import data, processes
 from drkit.common import process
-from drkit.lab.postgres import run_postgres
+from drkit.lab import postgres as lab_postgres
 from drkit.lab.storage_box_server import run_borg_server
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ def temporary_site(leftovers: Leftovers) -> Iterator[LocalSite]:
     directory = leftovers.directory
     try:
         with ExitStack() as stack:
-            postgres = stack.enter_context(run_postgres(directory))
+            postgres = stack.enter_context(lab_postgres.server(directory))
             vault = stack.enter_context(run_borg_server(directory))
             site = LocalSite(directory, postgres, vault)
             _write_secrets(site)

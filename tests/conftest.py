@@ -18,8 +18,8 @@ from psycopg import sql
 
 from drkit.common import process, progress, redaction
 from drkit.common.progress import LOG_FORMAT_VARIABLE
+from drkit.lab import postgres as lab_postgres
 from drkit.lab.docker_engine import connect
-from drkit.lab.postgres import run_postgres
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.restore.databases.staging_database import staging_name
 from tests import hetzner_openapi, stand_in_image
@@ -131,7 +131,7 @@ def lab_directory() -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def postgres(lab_directory: Path) -> Iterator[LabPostgres]:
     """Run the shared PostgreSQL server. Each test creates its own databases in it."""
-    with run_postgres(lab_directory) as running:
+    with lab_postgres.server(lab_directory) as running:
         yield running
 
 

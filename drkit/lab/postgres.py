@@ -60,7 +60,7 @@ def newest_major() -> int:
 
 
 @contextmanager
-def run_postgres(
+def server(
     directory: Path, major: int | None = None, settings: Mapping[str, str] | None = None
 ) -> Iterator[LabPostgres]:
     """Run a new server for the duration of the context.

@@ -14,7 +14,7 @@ from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.verify_deep import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.lab.postgres import run_postgres
+from drkit.lab import postgres as lab_postgres
 from drkit.postgres import programs
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
@@ -117,7 +117,7 @@ def start_server(parent: Path, major: int | None = None, **settings: str) -> Ite
     """Run a server that has the role ``shop``."""
     directory = Path(tempfile.mkdtemp(dir=parent))
     directory.chmod(0o755)
-    with run_postgres(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+    with lab_postgres.server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
         case_server = CaseServer(postgres, directory)
         case_server.sql("create role shop login password 'shop-password'", "postgres")
         yield case_server

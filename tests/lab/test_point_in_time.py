@@ -29,8 +29,8 @@ from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, Sour
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.lab import packages
+from drkit.lab import postgres as lab_postgres
 from drkit.lab.ports import free_port
-from drkit.lab.postgres import run_postgres
 from drkit.points import signing
 from drkit.points.catalog import Catalog
 from drkit.points.wal_archive import WalArchive, recovery_windows, windows_for
@@ -148,7 +148,7 @@ def shop(
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
         directory.chmod(0o755)
-        primary = stack.enter_context(run_postgres(directory))
+        primary = stack.enter_context(lab_postgres.server(directory))
         (site.path / "from-0.dsn").write_text(primary.address("shop"))
         shop = Shop(site, primary, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
         shop.sql("create database shop", database="postgres")

@@ -15,7 +15,7 @@ from drkit.drill import record
 from drkit.drill.cluster_watcher import sample_wait_events
 from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.probe_database import DATABASE
-from drkit.lab.postgres import run_postgres
+from drkit.lab import postgres as lab_postgres
 from drkit.postgres.pod_access import PodDatabase
 from tests.lab.fake_pod import LocalPod
 from tests.lab.waiting import until
@@ -45,7 +45,7 @@ def directory(lab_directory: Path) -> Iterator[Path]:
 def test_commit_that_waits_is_recorded_while_no_slot_is_free(directory: Path) -> None:
     """The record names the event, the clients and the duration, and no process is left in the pod."""
     with ExitStack() as stack:
-        primary = stack.enter_context(run_postgres(directory, settings=_SETTINGS))
+        primary = stack.enter_context(lab_postgres.server(directory, settings=_SETTINGS))
         admin = stack.enter_context(primary.dsn("postgres").connect())
         admin.execute("create role client login password 'client'")
         admin.execute(f"create database {DATABASE} owner client")

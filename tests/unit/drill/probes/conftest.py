@@ -40,7 +40,7 @@ def server(lab_directory: Path, tls: tuple[Path, Path]) -> Iterator[LabPostgres]
     directory = lab_directory / "probed"
     directory.mkdir()
     settings = {"ssl": "on", "ssl_cert_file": str(tls[0]), "ssl_key_file": str(tls[1]), "max_connections": "300"}
-    with postgres.run_postgres(directory, settings=settings) as running:
+    with postgres.server(directory, settings=settings) as running:
         with running.dsn("postgres").connect() as connection:
             connection.execute(f"create database {DATABASE}")
         with running.dsn(DATABASE).connect() as connection:
