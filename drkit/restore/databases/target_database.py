@@ -103,7 +103,8 @@ def _require_create(session: SqlSession, server: DatabaseServer) -> None:
     if not allowed:
         raise PreflightFailed(
             f"{server.display_name}: {user} may not create objects in the database",
-            f'run as an administrator: alter database "{server.database}" owner to "{user}"',
+            f"as a superuser, run: alter database {quote_identifier(server.database)}"
+            f" owner to {quote_identifier(user)}",
         )
 
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 DETAILS = {"dump_format": CUSTOM_FORMAT, "encoding": "UTF8", "versions": {"postgresql": "17.2", "extensions": {}}}
 ANSWERS: dict[str, list[Row]] = {
+    "pg_is_in_recovery": [(False,)],
+    "has_database_privilege": [(True, "postgres")],
     "server_version_num": [(17,)],
     "from pg_catalog.pg_database": [(1,)],
     "getdatabaseencoding": [("UTF8",)],

@@ -109,6 +109,7 @@ def test_verification_marker_is_replicated(monkeypatch: pytest.MonkeyPatch) -> N
     server.comments = {STAGING: None}
     replicated_comments: list[dict[str, str | None]] = []
     monkeypatch.setattr(fingerprints, "compare_restored", lambda *_: [])
+    monkeypatch.setattr(fingerprints, "compare_computed", lambda *_: [])
     monkeypatch.setattr(
         load_and_verify, "wait_for_replicas", lambda _: replicated_comments.append(dict(server.comments))
     )
