@@ -6,6 +6,7 @@ Typer can group commands and options only through rich, which takes longer to im
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import re
 import textwrap
@@ -48,6 +49,9 @@ def style_commands(app: typer.Typer) -> None:
     app.info.cls = _Group
     for command in app.registered_commands:
         command.cls = _Command
+        if command.callback is not None:
+            # Typer would evaluate each annotation four times, which is a tenth of the time of --help.
+            command.callback.__annotations__.update(inspect.get_annotations(command.callback, eval_str=True))
     for group in app.registered_groups:
         if group.typer_instance is not None:
             style_commands(group.typer_instance)
