@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 
 PARTS = ("help", "backup", "restore", "rpo", "points", "manifests", "apply", "cluster", "rebuild", "probes")
-KUBERNETES_PARTS = ("manifests", "apply", "cluster", "rebuild")
-"""These build Kubernetes or start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
+LAB_PARTS = ("cluster", "rebuild")
+"""These start a lab, which takes minutes: ``--quick`` runs them only if ``--only`` names them."""
 
 _FEW_ROWS = 1000
 """Table size if no selected benchmark reads the databases."""
@@ -166,9 +166,9 @@ def main() -> int:
     arguments = _parse_arguments()
     scale, started, results = _choose_scale(arguments), datetime.now(UTC), Results()
     install_borgmatic()
-    skipped = KUBERNETES_PARTS if arguments.quick and not arguments.only else ()
+    skipped = LAB_PARTS if arguments.quick and not arguments.only else ()
     if skipped:
-        print(f"skipping the parts that need Kubernetes (select them with --only): {', '.join(skipped)}")
+        print(f"skipping the parts that need a lab (select them with --only): {', '.join(skipped)}")
     parts = [part for part in PARTS if part in (arguments.only or PARTS) and part not in skipped]
     rows = scale.rows if {"backup", "restore"} & set(parts) else _FEW_ROWS
     print(f"creating two databases of {rows} rows", flush=True)

@@ -1,4 +1,4 @@
-"""Temporary labs for benchmarks."""
+"""Temporary labs and control planes for benchmarks."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ import os
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from bench.backup_tools import run
+from drkit.lab.control_plane import control_plane
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bench.testbed import Testbed
+    from drkit.lab.control_plane import ControlPlane
 
 
 DRKIT = str(Path(sys.executable).with_name("drkit"))
@@ -29,6 +32,13 @@ def temporary_lab(testbed: Testbed, *options: str) -> Iterator[dict[str, Any]]:
         yield json.loads(run([DRKIT, "lab", "up", "--name", name, *options, "--json"], env, _LAB_SECONDS))
     finally:
         run([DRKIT, "lab", "down", "--name", name], env)
+
+
+@contextmanager
+def temporary_control_plane() -> Iterator[ControlPlane]:
+    """Start etcd, an API server and a controller manager on loopback, and remove them on exit."""
+    with TemporaryDirectory(prefix="drkit-bench-plane-") as directory, control_plane(Path(directory)) as running:
+        yield running
 
 
 def lab_environment(testbed: Testbed) -> dict[str, str]:

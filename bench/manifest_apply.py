@@ -7,22 +7,20 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import contextmanager
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, cast
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
 from bench.export_once import export
 from bench.figures import MEGABYTES, Figure
+from bench.labs import temporary_control_plane
 from bench.meter import Program
 from drkit.cluster.manifests import read_export
 from drkit.common.errors import DrkitError
-from drkit.lab.control_plane import control_plane
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
+    from pathlib import Path
 
     from bench.figures import Results
     from bench.meter import Measurement
@@ -42,12 +40,6 @@ _NAMESPACE_PREFIX = "bench-"
 _KUBECTL_DIVISOR = 5
 
 
-@contextmanager
-def _new_control_plane() -> Iterator[ControlPlane]:
-    with TemporaryDirectory(prefix="drkit-bench-plane-") as directory, control_plane(Path(directory)) as running:
-        yield running
-
-
 class _ExportFiles:
     """An export of ``count`` objects, in the input format of each compared tool."""
 
@@ -56,7 +48,7 @@ class _ExportFiles:
         self.count = count
         self.archive, self.details = directory / "archive", directory / "details.json"
         self.lines, self.fifth = directory / "lines", directory / "fifth.json"
-        with _new_control_plane() as plane:
+        with temporary_control_plane() as plane:
             ConfigMapGenerator(plane.access).fill(range(count))
             details = cast("SourceDetails", export(plane.access, self.archive))
         self.details.write_text(json.dumps(details), encoding="utf-8")
@@ -91,7 +83,7 @@ def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_c
 
 
 def _apply_with_drkit(testbed: Testbed, files: _ExportFiles) -> Measurement:
-    with _new_control_plane() as plane:
+    with temporary_control_plane() as plane:
         measured = _run_module(
             testbed, plane, "bench.apply_once", str(plane.kubeconfig), str(files.archive), str(files.details)
         )
@@ -101,7 +93,7 @@ def _apply_with_drkit(testbed: Testbed, files: _ExportFiles) -> Measurement:
 
 
 def _apply_with_raw_requests(testbed: Testbed, files: _ExportFiles) -> Measurement:
-    with _new_control_plane() as plane:
+    with temporary_control_plane() as plane:
         return _run_module(testbed, plane, "bench.apply_bare", str(plane.kubeconfig), str(files.lines))
 
 
@@ -111,7 +103,7 @@ def _run_module(testbed: Testbed, plane: ControlPlane, *arguments: str) -> Measu
 
 
 def _apply_with_kubectl(testbed: Testbed, files: _ExportFiles) -> Measurement:
-    with _new_control_plane() as plane:
+    with temporary_control_plane() as plane:
         argv = [str(plane.programs / "kubectl"), f"--kubeconfig={plane.kubeconfig}", "apply", "--server-side"]
         return _run(
             testbed, plane, Program([*argv, "-f", str(files.fifth)], testbed.environment("apply"), discard_stdout=True)

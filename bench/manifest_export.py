@@ -1,19 +1,16 @@
-"""Benchmark of exporting all objects of the lab cluster: drkit against kubectl."""
+"""Benchmark of exporting all objects of a real API server: drkit against kubectl."""
 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
 from bench.figures import MEGABYTES, Figure
-from bench.labs import temporary_lab
+from bench.labs import temporary_control_plane
 from bench.meter import Program
-from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
@@ -27,25 +24,15 @@ EXPORT, MANY = "export", "export of many"
 KUBECTL = "kubectl get -A -o yaml"
 # The commonly recommended method: one `get` for everything that `api-resources` lists.
 _KUBECTL_SCRIPT = 'exec >"$1"; kubectl get -A -o yaml "$(kubectl api-resources --verbs=list -o name | paste -sd,)"'
-_PROGRAMS = "/usr/local/lib/k3s-standin/bin"
 _TARGET_MEGABYTES = 200.0
-
-
-def _copy_kubectl(testbed: Testbed, status: dict[str, Any]) -> Path:
-    """Copy kubectl out of the lab, to keep container overhead out of the timings. Return its directory."""
-    programs = testbed.directory / "kubectl"
-    programs.mkdir()
-    source = f"{status['nodes'][0]['container']}:{_PROGRAMS}/kubernetes"
-    subprocess.run(["docker", "cp", source, str(programs / "kubectl")], check=True, stdout=subprocess.DEVNULL)
-    return programs
 
 
 def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_count: int) -> None:
     """Compare both tools on ``count`` objects, then measure drkit's memory on ``large_count``."""
-    with temporary_lab(testbed, "--agents", "0") as status:
-        kubeconfig = Path(status["kubeconfig"])
-        path = f"{_copy_kubectl(testbed, status)}:{os.environ['PATH']}"
-        generator = ConfigMapGenerator(load_kubeconfig(kubeconfig))
+    with temporary_control_plane() as plane:
+        kubeconfig, path = plane.kubeconfig, f"{plane.programs}:{os.environ['PATH']}"
+        meter = testbed.meter.with_servers(plane.pids)
+        generator = ConfigMapGenerator(plane.access)
         generator.fill(range(count))
         env = testbed.environment("export")
         drkit = Program(
@@ -58,13 +45,13 @@ def measure(testbed: Testbed, results: Results, rounds: int, count: int, large_c
         )
         for _ in range(rounds):
             for tool, program in (("drkit", drkit), (KUBECTL, kubectl)):
-                measured = testbed.meter.run([(program,)], testbed.directory)
+                measured = meter.run([(program,)], testbed.directory)
                 results.add(EXPORT, tool, measured)
                 if tool == "drkit" and int(measured.output) < count:
                     raise DrkitError(f"drkit exported {measured.output.strip()} objects, expected at least {count}")
         generator.fill(range(count, large_count))
         for _ in range(rounds):
-            results.add(MANY, "drkit", testbed.meter.run([(drkit,)], testbed.directory))
+            results.add(MANY, "drkit", meter.run([(drkit,)], testbed.directory))
 
 
 def figures(results: Results) -> Sequence[Figure]:
