@@ -30,7 +30,7 @@ OFFSITE = ", offsite: true"
 NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
 
 
-NO_ESCROW = "if this machine is lost, the vaults cannot be decrypted"
+NO_ESCROW = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert "resolved after" in message
 
     site.run("verify", "--deep")
-    assert site.run("status").out.splitlines()[0].endswith("AT RISK: there is no escrow bundle: " + NO_ESCROW)
+    assert site.run("status").out.splitlines()[0].endswith(f"AT RISK: {NO_ESCROW}")
     _export_and_move(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()
