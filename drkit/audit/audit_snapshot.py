@@ -109,7 +109,7 @@ class SourceBackup:
     verified: datetime | None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class BackupState:
     """The state of a cluster's backups.
 

@@ -6,7 +6,7 @@ Each formula names its source.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import reduce
 from typing import TYPE_CHECKING, Any, Final
 
@@ -70,6 +70,7 @@ class FailureCase:
     node: str = ""
     pod_owner: str = ""
     duration: float = 60.0
+    _: KW_ONLY
     all_pods: bool = False
 
 
@@ -88,6 +89,7 @@ class OutagePrediction:
     seconds: float
     error: float
     parts: tuple[tuple[str, float], ...] = ()
+    _: KW_ONLY
     lasting: bool = False
     share: float = 1.0
 
@@ -140,6 +142,7 @@ class FailurePath:
 
     steps: tuple[tuple[str, DurationRange], ...]
     share: float = 1.0
+    _: KW_ONLY
     lasting: bool = False
     round_robin: bool = False
 

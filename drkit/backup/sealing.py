@@ -133,7 +133,10 @@ class _VaultHistory:
     def removed_sources(self, points: Sequence[Point]) -> Iterator[Shrinkage]:
         """Yield the databases and volumes that the new point is the first to find removed."""
         new, configured = self._new, selection.expected_sources(self._config)
-        with_new = [Point(Summary(new.id, new.cluster, new.created, new.complete, new.sources, ""), {}), *points]
+        with_new = [
+            Point(Summary(new.id, new.cluster, new.created, complete=new.complete, sources=new.sources, sha256=""), {}),
+            *points,
+        ]
         seen = {source.name for source in new.sources}
         for point in points:
             for source in point.copies_in(self._vault.name):

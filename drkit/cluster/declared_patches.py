@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
@@ -188,6 +188,7 @@ class ResolvedPatch:
     kind: Resource
     path: str
     obj: Object
+    _: KW_ONLY
     create: bool
     take_over: bool
     own: bool

@@ -81,7 +81,7 @@ _KNOWN_SETTINGS = frozenset(
 ENVIRONMENT_LINE = re.compile(r"\s*(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)=(.*)")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class K3sSettings:
     """The k3s settings that concern the datastore. Paths are absolute, or empty if not configured."""
 

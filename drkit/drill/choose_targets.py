@@ -311,7 +311,9 @@ def _build_probe(
 ) -> Probe:
     prefix = "page" if spec.kind == "http" else spec.kind
     name = f"{spec.name or prefix}/{label}" if several or not spec.name else spec.name
-    return Probe(name, spec.kind, endpoint, spec.every, spec.timeout, spec.window, spec.session, options=dict(options))
+    return Probe(
+        name, spec.kind, endpoint, spec.every, spec.timeout, spec.window, session=spec.session, options=dict(options)
+    )
 
 
 def _http_probes(spec: HttpProbeSpec, snapshot: ClusterSnapshot) -> list[Probe]:

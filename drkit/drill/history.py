@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree as ET
 
@@ -60,6 +60,7 @@ class PastRun:
     cluster: str
     started: str
     outcome: str
+    _: KW_ONLY
     is_valid: bool
 
 
@@ -154,7 +155,7 @@ def _read_run(run: str, path: Path) -> PastRun | None:
     if not outcome:
         return None
     is_valid = outcome != INVALID and fields.at(document, "inconclusive") is not True
-    return PastRun(run, cluster, fields.text(document, "started"), outcome, is_valid)
+    return PastRun(run, cluster, fields.text(document, "started"), outcome, is_valid=is_valid)
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -39,6 +39,7 @@ class NodeView:
     """A node. ``since`` is its last readiness change, and ``taints`` pairs ``key:effect`` with the time added."""
 
     name: str
+    _: KW_ONLY
     ready: bool
     since: str = ""
     taints: frozenset[tuple[str, str]] = frozenset()
@@ -59,6 +60,7 @@ class PodView:
     name: str
     uid: str
     node: str = ""
+    _: KW_ONLY
     ready: bool = False
     since: str = ""
     owner: str = ""

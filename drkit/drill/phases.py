@@ -190,7 +190,7 @@ class _PhaseRunner:
 
     def _record_steady(self, when: str, problems: Sequence[str]) -> bool:
         self._recorder.write(
-            SteadyStateCheck(self._recorder.at(), when, not problems, "; ".join(problems)), durably=True
+            SteadyStateCheck(self._recorder.at(), when, holds=not problems, message="; ".join(problems)), durably=True
         )
         return not problems
 

@@ -182,7 +182,7 @@ def unfinished_restores(objects: Objects) -> tuple[str, ...]:
 def etcd_members(nodes: Iterable[Object]) -> tuple[EtcdMemberHealth, ...]:
     """Return the etcd members, identified by the node label that k3s sets."""
     return tuple(
-        EtcdMemberHealth(fields.name(node), fields.has_condition(node, "Ready") and is_etcd_voter(node))
+        EtcdMemberHealth(fields.name(node), healthy=fields.has_condition(node, "Ready") and is_etcd_voter(node))
         for node in nodes
         if _ETCD_LABEL in fields.mapping(node, "metadata", "labels")
     )

@@ -11,7 +11,7 @@ import json
 import os
 import time
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
-from dataclasses import MISSING, asdict, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, MISSING, asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from drkit.common.redaction import mask_document
@@ -58,6 +58,7 @@ class BeginEntry(RecordEntry):
     drill: Mapping[str, Any]
     version: str
     cluster: str
+    _: KW_ONLY
     lab: bool = False
     stand_ins: tuple[str, ...] = ()
     predicted: Mapping[str, Any] = field(default_factory=dict)
@@ -87,6 +88,7 @@ class ProbeResult(RecordEntry):
     due: float
     sent: float
     outcome: str
+    _: KW_ONLY
     session: bool = False
     message: str = ""
     row: int | None = None
@@ -191,6 +193,7 @@ class SteadyStateCheck(RecordEntry):
 
     kind: ClassVar[str] = "steady"
     when: str
+    _: KW_ONLY
     holds: bool
     message: str = ""
 

@@ -7,7 +7,7 @@ that the decision stays on record.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
@@ -50,6 +50,7 @@ class Refusal:
 
     name: str
     message: str
+    _: KW_ONLY
     forceable: bool = True
     is_warning: bool = False
 
@@ -281,6 +282,7 @@ class EtcdMemberHealth:
     """The health of one etcd member."""
 
     name: str
+    _: KW_ONLY
     healthy: bool
 
 
@@ -329,6 +331,7 @@ class Preconditions:
     """
 
     now: datetime
+    _: KW_ONLY
     lab: bool = False
     allowed: tuple[str, ...] = ()
     assessments: tuple[FaultAssessment, ...] = ()

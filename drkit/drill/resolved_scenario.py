@@ -6,7 +6,7 @@ These values are written to the record, so they must not contain secrets.
 from __future__ import annotations
 
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Any, Final
 
 from pydantic import TypeAdapter, ValidationError
@@ -54,6 +54,7 @@ class Probe:
     every: float
     timeout: float
     window: float | None
+    _: KW_ONLY
     session: bool = False
     options: Mapping[str, str] = field(default_factory=dict)
 
@@ -105,6 +106,7 @@ class Drill:
     expect: tuple[str, ...] = ()
     hold: tuple[str, ...] = ()
     during: str = ""
+    _: KW_ONLY
     lab_only: bool = False
 
     def as_json(self) -> dict[str, Any]:

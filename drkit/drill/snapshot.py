@@ -5,7 +5,7 @@ API objects are untrusted: objects without a name are skipped, and fields of the
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
@@ -39,6 +39,7 @@ class NodeInfo:
     name: str
     roles: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
+    _: KW_ONLY
     ready: bool = True
     schedulable: bool = True
     pod_ranges: tuple[str, ...] = ()
@@ -57,6 +58,7 @@ class PodInfo:
     namespace: str
     name: str
     node: str = ""
+    _: KW_ONLY
     ready: bool = True
     labels: Mapping[str, str] = field(default_factory=dict)
 
@@ -195,9 +197,9 @@ def _parse_node(node: Object) -> NodeInfo:
         fields.name(node),
         tuple(sorted(label.removeprefix(_ROLE) for label in labels if label.startswith(_ROLE))),
         tuple(address for _, address in sorted(addresses, key=lambda entry: _ADDRESS_TYPES.index(entry[0]))),
-        fields.has_condition(node, "Ready"),
-        not spec.get("unschedulable"),
-        tuple(ranges or filter(None, [fields.text(spec, "podCIDR")])),
+        ready=fields.has_condition(node, "Ready"),
+        schedulable=not spec.get("unschedulable"),
+        pod_ranges=tuple(ranges or filter(None, [fields.text(spec, "podCIDR")])),
         api_port=node_api_port(node),
         client_port=node_client_port(node),
     )
@@ -210,8 +212,8 @@ def _parse_pod(pod: Object) -> PodInfo:
         fields.namespace(pod),
         "" if terminating else fields.name(pod),
         fields.text(pod, "spec", "nodeName"),
-        fields.has_condition(pod, "Ready"),
-        fields.labels(pod),
+        ready=fields.has_condition(pod, "Ready"),
+        labels=fields.labels(pod),
     )
 
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 _STAND_IN_MARKER = "stand-in"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class DrillCluster:
     """The connections to the cluster under test.
 

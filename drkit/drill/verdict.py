@@ -5,7 +5,7 @@ Durations are in seconds. Points in time are seconds since the start of the reco
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -95,6 +95,7 @@ class ProbeSeries:
     probe: str
     kind: str
     where: str
+    _: KW_ONLY
     session: bool
     every: float
     window: float | None
@@ -162,6 +163,7 @@ class WriteSummary:
     unknown_committed: int = 0
     two_primaries: str = ""
     unchecked: tuple[str, ...] = ()
+    _: KW_ONLY
     servers_known: bool = True
 
 
@@ -215,6 +217,7 @@ class Verdict:
     hold: tuple[str, ...] = ()
     patches: PatchSurvival | None = None
     stand_ins: tuple[str, ...] = ()
+    _: KW_ONLY
     inconclusive: bool = False
 
     @property

@@ -143,7 +143,9 @@ class LabProvider:
             statuses = {}
             for name, container in self._old_containers(lab, desired).items():
                 addresses = frozenset({running_lab.container_address(container, lab)})
-                statuses[name] = OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses)
+                statuses[name] = OldServerStatus(
+                    name, off=container.status != RUNNING, exists=True, addresses=addresses
+                )
             return tuple(
                 statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
             )

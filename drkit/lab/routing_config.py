@@ -12,7 +12,7 @@ import ipaddress
 import json
 import socket
 import struct
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import DrkitError
@@ -82,6 +82,7 @@ class HaproxyService:
     listen: int
     destination: int
     check: HaproxyCheck = HaproxyCheck()
+    _: KW_ONLY
     proxy: bool = False
     check_port: int = 0
 

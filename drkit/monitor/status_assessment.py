@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.cluster.volume_claims import format_volume
@@ -57,6 +57,7 @@ class StatusFinding:
     severity: str
     text: str
     hint: str
+    _: KW_ONLY
     overdue: bool = False
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -70,6 +70,7 @@ class VaultFacts:
     """
 
     name: str
+    _: KW_ONLY
     reachable: bool
     error: str = ""
     schedule: str = ""
@@ -95,6 +96,7 @@ class PointFacts:
 
     id: str
     created: str
+    _: KW_ONLY
     complete: bool
     level: str = ""
     at: str = ""
@@ -116,6 +118,7 @@ class RestoreFacts:
     mode: str
     seconds: float
     rpo_seconds: float | None
+    _: KW_ONLY
     finished: bool
     unrestored: int = 0
     """The number of items that a restore which ran to its end could not restore."""
@@ -147,6 +150,7 @@ class JobFacts:
 
     name: str
     kind: str
+    _: KW_ONLY
     failing: bool
     exit_code: int | None = None
     began: str | None = None
@@ -249,8 +253,9 @@ def gather_facts(
             PointFacts(
                 point.id,
                 format_timestamp(point.created),
-                point.complete or point.partly_pruned,
-                *((point.verified.level, point.verified.at) if point.verified else ()),
+                complete=point.complete or point.partly_pruned,
+                level=point.verified.level if point.verified else "",
+                at=point.verified.at if point.verified else "",
             )
             for point in catalog.points
         ),
@@ -366,7 +371,7 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         fields.text(document, "mode"),
         seconds,
         max(ages, default=None),
-        document.get("verified") is True,
+        finished=document.get("verified") is True,
         unrestored=len(fields.items(document, "partial")) if _ran_to_end(document) else 0,
         unverified=len(document.get("unverified") or ()) if _ran_to_end(document) else 0,
     )

@@ -11,7 +11,7 @@ import base64
 import hashlib
 import json
 import zlib
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import BackupFailed, VerificationFailed
@@ -143,6 +143,7 @@ class Summary:
     id: str
     cluster: str
     created: str
+    _: KW_ONLY
     complete: bool
     sources: tuple[SourceEntry, ...]
     sha256: str

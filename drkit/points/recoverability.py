@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import KW_ONLY, asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +73,7 @@ class SourceStatus:
     added: int = 0
     seconds: float | None = None
     copies: int = 0
+    _: KW_ONLY
     removed: bool = False
 
 

@@ -14,7 +14,7 @@ import base64
 import json
 import re
 import zlib
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import TYPE_CHECKING
@@ -83,6 +83,7 @@ class RecoveryWindow:
     record: WalRecord
     base: BaseBackup
     marks: tuple[WalMark, ...]
+    _: KW_ONLY
     has_gap: bool
     """Whether the chain continues after missing segments."""
     records: Sequence[WalRecord] = field(repr=False, compare=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 from drkit.common import process
@@ -34,6 +34,7 @@ class Globals:
     """The SQL that creates a server's roles, and whether it includes password hashes."""
 
     sql: bytes
+    _: KW_ONLY
     passwords: bool
 
 

@@ -6,7 +6,7 @@ The terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/). Othe
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ class ProvisionedServer:
     host_keys: tuple[str, ...] = ()
     server_type: str = ""
     location: str = ""
+    _: KW_ONLY
     has_bootstrap_key: bool = False
     provider_id: str = ""
 
@@ -97,6 +98,7 @@ class OldServerStatus:
     """
 
     name: str
+    _: KW_ONLY
     off: bool
     exists: bool = False
     addresses: frozenset[str] = frozenset()
@@ -154,6 +156,7 @@ class DesiredResources:
     floating_ips: tuple[DesiredFloatingIp, ...] = ()
     alternatives: tuple[ServerFallback, ...] = ()
     old_servers: tuple[OldServer, ...] = ()
+    _: KW_ONLY
     replace: bool = False
     expires: str = ""
     volumes: tuple[int, ...] = ()
@@ -325,6 +328,7 @@ class DesiredServer:
     labels: Mapping[str, str] = field(default_factory=dict)
     firewalls: tuple[str, ...] = ()
     placement_group: str | None = None
+    _: KW_ONLY
     public_ipv4: bool = True
     public_ipv6: bool = True
     primary_addresses: tuple[str, ...] = ()
@@ -375,6 +379,7 @@ class DesiredLoadBalancer:
     services: tuple[Mapping[str, Any], ...] = ()
     targets: tuple[str, ...] = ()
     selector: str = ""
+    _: KW_ONLY
     private: bool = False
     public: bool = True
     managed_by_cluster: bool = False

@@ -6,7 +6,7 @@ import os
 import select
 import socket
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import IO, TYPE_CHECKING
 
 from drkit.common import process
@@ -52,6 +52,7 @@ class TransferResult:
 
     size: int
     sha256: str
+    _: KW_ONLY
     started: bool
 
 
@@ -120,4 +121,4 @@ class ArchiveCreation:
                     stream.finish()
                     self._control.send(gate.COMMIT)
                     return TransferResult(int(count), digest, started=True)
-        return TransferResult(0, "", started)
+        return TransferResult(0, "", started=started)

@@ -34,7 +34,7 @@ _OBJECT = re.compile(r"(/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/([^/]+))?/([^/]
 
 def resource(plural: str, kind: str, group: str = "", version: str = "v1", *, namespaced: bool = True) -> Resource:
     """Return a resource type with the common verbs."""
-    return Resource(group, version, plural, kind, namespaced, LIST_VERBS)
+    return Resource(group, version, plural, kind, namespaced=namespaced, verbs=LIST_VERBS)
 
 
 CONFIG_MAPS = resource("configmaps", "ConfigMap")

@@ -34,7 +34,7 @@ NAMESPACE: Object = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name
 
 def resource(api_version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
     group, _, version = api_version.rpartition("/")
-    return Resource(group, version, plural, kind, namespaced, frozenset({"create", "list"}))
+    return Resource(group, version, plural, kind, namespaced=namespaced, verbs=frozenset({"create", "list"}))
 
 
 def namespaced_object(api_version: str, plural: str, kind: str, name: str, **rest: Any) -> tuple[Resource, Object]:

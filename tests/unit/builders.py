@@ -80,7 +80,9 @@ def point(
 ) -> Point:
     """Return a recovery point; ``verified_indexes`` limits the verification to the sources at those indexes."""
     sealed = descriptor(created, sources, tail=tail)
-    summary = Summary(sealed.id, sealed.cluster, sealed.created, sealed.complete, sealed.sources, "00" * 32)
+    summary = Summary(
+        sealed.id, sealed.cluster, sealed.created, complete=sealed.complete, sources=sealed.sources, sha256="00" * 32
+    )
     verifications = () if verified is None else (Verification(format_timestamp(created), verified, verified_indexes),)
     missing_archives = frozenset((entry.name, entry.vault) for entry in sealed.sources if entry.name in set(missing))
     vaults = {entry.vault: "bb" * 32 for entry in sealed.sources}

@@ -1,12 +1,15 @@
 """Rules for the source tree. The order of the packages is checked by import-linter; see ``pyproject.toml``."""
 
+import dataclasses
 import re
 from collections import defaultdict
 from graphlib import TopologicalSorter
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 import grimp
+import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCES = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in (ROOT / "drkit").rglob("*.py")}
@@ -32,9 +35,27 @@ def test_imports_have_no_cycle() -> None:
     assert "drkit.cli.main" in TopologicalSorter(imports).static_order()
 
 
-def test_every_module_can_be_imported() -> None:
+@pytest.fixture(scope="module")
+def modules() -> list[ModuleType]:
+    names = sorted(grimp.build_graph("drkit", cache_dir=None).modules)
+    programs = ("__main__", "docfast_app")  # they run when imported
+    return [import_module(name) for name in names if not name.endswith(programs)]
+
+
+def test_every_module_can_be_imported(modules: list[ModuleType]) -> None:
     """Commands import lazily, and mypy accepts the import of a name that exists only for type checking."""
-    modules = grimp.build_graph("drkit", cache_dir=None).modules
-    for module in sorted(modules):
-        if not module.endswith(("__main__", "docfast_app")):  # programs that run when imported
-            import_module(module)
+    assert "drkit.restore.cluster_restore" in {module.__name__ for module in modules}
+
+
+def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType]) -> None:
+    """Ruff's rule FBT covers only functions. Use ``kw_only=True``, or put ``_: KW_ONLY`` before the field."""
+    is_keyword_only = {
+        f"{value.__module__}.{name}.{field.name}": field.kw_only
+        for module in modules
+        for name, value in vars(module).items()
+        if isinstance(value, type) and dataclasses.is_dataclass(value) and value.__module__ == module.__name__
+        for field in dataclasses.fields(value)
+        if field.init and field.type in (bool, bool | None, "bool", "bool | None")
+    }
+    assert is_keyword_only["drkit.restore.request.RestoreRequest.old_is_dead"]
+    assert [name for name, keyword_only in is_keyword_only.items() if not keyword_only] == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.audit import outage_model
@@ -69,6 +69,7 @@ class Finding:
     fix: Fix
     seconds: float | None = None
     data: str = ""
+    _: KW_ONLY
     lasting: bool = False
 
     def as_json(self) -> dict[str, Any]:

@@ -62,7 +62,7 @@ class NodeLoss:
     grace: TimingValue
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class HealthCheckTiming:
     """The health check of one load balancer port.
 
@@ -97,7 +97,7 @@ class KubeletProbeTiming:
     delay: TimingValue
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class WorkloadTiming:
     """Settings of a Deployment, StatefulSet or DaemonSet.
 
@@ -123,7 +123,7 @@ class WorkloadTiming:
         return f"{self.namespace}/{self.name}"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class OperatorTiming:
     """Settings of the CloudNativePG operator.
 

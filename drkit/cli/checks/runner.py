@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from drkit.cli.common import print_debug_traceback, unexpected_error
@@ -31,6 +31,7 @@ class CheckNote:
     """
 
     message: str
+    _: KW_ONLY
     warning: bool = False
     skipped: bool = False
     hint: str = ""
@@ -49,6 +50,7 @@ class CheckSpec:
     action: Callable[[], str | CheckNote]
     timeout: float = DEFAULT_TIMEOUT
     timeout_exit_code: int = 3
+    _: KW_ONLY
     warn_only: bool = False
 
 
@@ -57,6 +59,7 @@ class CheckResult:
     """The result of a check. The field names are keys of ``drkit check --json``."""
 
     name: str
+    _: KW_ONLY
     ok: bool
     message: str
     hint: str = ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -75,6 +75,7 @@ class DiscoveredNode:
 
     name: str
     address: str
+    _: KW_ONLY
     is_server: bool
     ssh_error: str = ""
 
@@ -92,6 +93,7 @@ class ProbedUrl:
     """The result of requesting a URL. ``message`` describes the response."""
 
     url: str
+    _: KW_ONLY
     healthy: bool
     message: str
 
@@ -234,7 +236,9 @@ def _discover_nodes(
     discovered = []
     for member, problem in zip(cluster_members, problems, strict=True):
         discovered.append(
-            DiscoveredNode(member.name, member.address, member.is_server, problem.reason if problem else "")
+            DiscoveredNode(
+                member.name, member.address, is_server=member.is_server, ssh_error=problem.reason if problem else ""
+            )
         )
         if problem is not None:
             search.missing.append(problem)

@@ -5,7 +5,7 @@ Objects are raw JSON, because typed models drop unknown fields.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from urllib.parse import quote
@@ -34,6 +34,7 @@ class Resource:
     version: str
     plural: str
     kind: str
+    _: KW_ONLY
     namespaced: bool
     verbs: frozenset[str]
 

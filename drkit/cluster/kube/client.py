@@ -385,8 +385,8 @@ def _parse_aggregated_resource(group: str, version: str, entry: Mapping[str, Any
         version,
         entry["resource"],
         entry["responseKind"]["kind"],
-        entry["scope"] == "Namespaced",
-        frozenset(entry["verbs"]),
+        namespaced=entry["scope"] == "Namespaced",
+        verbs=frozenset(entry["verbs"]),
     )
 
 
@@ -414,7 +414,14 @@ def parse_resource_list(document: Mapping[str, Any]) -> list[Resource]:
     """
     group, _, version = document["groupVersion"].rpartition("/")
     return [
-        Resource(group, version, entry["name"], entry["kind"], entry["namespaced"], frozenset(entry["verbs"]))
+        Resource(
+            group,
+            version,
+            entry["name"],
+            entry["kind"],
+            namespaced=entry["namespaced"],
+            verbs=frozenset(entry["verbs"]),
+        )
         for entry in document.get("resources") or []
         if "/" not in entry["name"]
     ]

@@ -151,7 +151,11 @@ class WebSocketProcess:
             SourceFailed: the program failed.
         """
         self._pump.join()
-        result = ExecResult(self._failure, self._disconnected) if self._failure else parse_exec_status(self._status)
+        result = (
+            ExecResult(self._failure, transient=self._disconnected)
+            if self._failure
+            else parse_exec_status(self._status)
+        )
         if not result.error and not self._output.complete:
             raise SourceInterrupted(f"{self._label}: its output was truncated in transit")
         if result.error:
@@ -257,7 +261,7 @@ def parse_exec_status(status: bytes) -> ExecResult:
         if codes:
             return ExecResult(f"it ended with status {codes[0]}")
         message = _KUBELET_URL.sub(r"\1", str(document.get("message")))
-        return ExecResult(f"it failed: {message}", _NODE_UNAVAILABLE.search(message) is not None)
+        return ExecResult(f"it failed: {message}", transient=_NODE_UNAVAILABLE.search(message) is not None)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return ExecResult("its exit status is malformed")
 

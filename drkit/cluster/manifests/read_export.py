@@ -59,7 +59,12 @@ def exported_kinds(details: SourceDetails) -> dict[str, Resource]:
 
 def _parse_resource(entry: Mapping[str, Any]) -> Resource:
     return Resource(
-        entry["group"], entry["version"], entry["plural"], entry["kind"], entry["namespaced"], frozenset(entry["verbs"])
+        entry["group"],
+        entry["version"],
+        entry["plural"],
+        entry["kind"],
+        namespaced=entry["namespaced"],
+        verbs=frozenset(entry["verbs"]),
     )
 
 

@@ -7,7 +7,7 @@ import re
 import socket
 import subprocess
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.k3s import API_PORT, node_api_port
@@ -58,6 +58,7 @@ class ClusterMember:
 
     name: str
     address: str
+    _: KW_ONLY
     is_server: bool
     api_port: int = API_PORT
 

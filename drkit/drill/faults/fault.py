@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from drkit.common.errors import FaultFailed, PreflightFailed
@@ -41,6 +41,7 @@ class FaultAssessment:
 
     obstacle: str = ""
     affected_nodes: tuple[str, ...] = ()
+    _: KW_ONLY
     disrupts_ssh: bool = False
     powers_off: bool = False
     needs_watchdog: bool = False
@@ -102,6 +103,7 @@ class FaultContext:
     kube: KubeApi | None = field(default=None, repr=False)
     power: PowerControl | None = field(default=None, repr=False)
     watchdog: Watchdog | None = field(default=None, repr=False)
+    _: KW_ONLY
     allow_unwatched: bool = False
     k3s_binary: Path | None = None
     pod: str = ""

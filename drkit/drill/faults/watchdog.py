@@ -14,7 +14,7 @@ import select
 import subprocess
 import sys
 import time
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
 from pydantic import TypeAdapter
@@ -76,6 +76,7 @@ class RevertNote:
     fault: str
     original: ProviderRevert
     watchdog: str = ""
+    _: KW_ONLY
     reverted: bool = False
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from itertools import accumulate
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -172,6 +172,7 @@ class ExpectedSeries:
     """A series that the record must contain: one probe, over new connections or a long-lived session."""
 
     probe: Probe
+    _: KW_ONLY
     session: bool
 
     @property

@@ -19,7 +19,7 @@ import asyncio
 import math
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
@@ -68,6 +68,7 @@ class Timetable:
     """
 
     probe: str
+    _: KW_ONLY
     session: bool
     first: float
     every: float
@@ -293,7 +294,7 @@ def build_timetables(probes: Sequence[tuple[Probe, bool]], start: float) -> list
     for index, (probe, session, writes) in enumerate(series):
         first = round(start + probe.every * index / len(series), 6)
         row = (writers.index(index), len(writers)) if writes else None
-        timetables.append(Timetable(probe.name, session, first, probe.every, row))
+        timetables.append(Timetable(probe.name, session=session, first=first, every=probe.every, row=row))
     return timetables
 
 

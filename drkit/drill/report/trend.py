@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
@@ -43,7 +43,7 @@ class TrendRun:
     outcome: str
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class TrendPoint:
     """The result of one probe in one run.
 
@@ -76,6 +76,7 @@ class TrendLine:
     median: float | None
     worst: float | None
     recent_runs: int
+    _: KW_ONLY
     at_least: bool = False
 
     def format_seconds(self, seconds: float | None) -> str:
@@ -139,7 +140,15 @@ def _build_point(index: int, series: ProbeSeries, *, valid: bool) -> TrendPoint:
     outage = verdict_text.longest_outage(series)
     ended = outage is None or outage.first_success is not None
     error, within_window = (outage.error if outage else 0.0), (series.beyond or 0.0) <= 0
-    return TrendPoint(index, series.longest, error, series.window, ended, within_window, valid)
+    return TrendPoint(
+        run_index=index,
+        seconds=series.longest,
+        error=error,
+        window=series.window,
+        ended=ended,
+        within_window=within_window,
+        is_valid=valid,
+    )
 
 
 def _build_line(name: str, points: Sequence[TrendPoint]) -> TrendLine:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.text_format import first_lines, format_duration, format_table, printable
@@ -388,6 +388,7 @@ class DrillRequirement:
     """
 
     name: str
+    _: KW_ONLY
     met: bool
     evidence: str
     data_lost: bool = False
@@ -407,12 +408,12 @@ def list_requirements(verdict: Verdict) -> list[DrillRequirement]:
 def _window_requirement(series: ProbeSeries) -> DrillRequirement:
     name = f"{series_label(series)} within {format_window(series.window)}"
     evidence = f"{format_outage(longest_outage(series))}, {format_margin(series)}"
-    return DrillRequirement(name, (series.beyond or 0.0) <= 0, evidence, seconds=series.longest)
+    return DrillRequirement(name, met=(series.beyond or 0.0) <= 0, evidence=evidence, seconds=series.longest)
 
 
 def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
     observed = [describe_recovery(recovery) for recovery in verdict.recoveries if recovery.kind == kind]
-    return DrillRequirement(kind, bool(observed), "; ".join(observed) or "not observed")
+    return DrillRequirement(kind, met=bool(observed), evidence="; ".join(observed) or "not observed")
 
 
 def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
@@ -420,8 +421,8 @@ def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
     intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
     return DrillRequirement(
         NOTHING_LOST,
-        intact and bool(verdict.ledgers),
-        evidence or "nothing was written",
+        met=intact and bool(verdict.ledgers),
+        evidence=evidence or "nothing was written",
         data_lost=any(ledger.lost for ledger in verdict.ledgers),
     )
 
@@ -432,7 +433,7 @@ def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
     if not conflicts and not checked:
         return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its server")
     return DrillRequirement(
-        ONE_PRIMARY, not conflicts, "; ".join(conflicts) or "no two servers acknowledged writes at once"
+        ONE_PRIMARY, met=not conflicts, evidence="; ".join(conflicts) or "no two servers acknowledged writes at once"
     )
 
 
@@ -441,7 +442,9 @@ def _patches_requirement(verdict: Verdict) -> DrillRequirement:
     if status is None or status.error:
         return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.error if status else "") or "not recorded")
     return DrillRequirement(
-        PATCHES_KEPT, not status.lost, status.lost or f"{status.before} of {status.declared} present before and after"
+        PATCHES_KEPT,
+        met=not status.lost,
+        evidence=status.lost or f"{status.before} of {status.declared} present before and after",
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 
@@ -66,6 +66,7 @@ class RequestFault:
     times: int = 1
     status: int = 0
     code: str = ""
+    _: KW_ONLY
     after: bool = False
     disconnect: bool = False
     delay: float = 0.0

@@ -318,8 +318,8 @@ def _haproxy_service(service: Mapping[str, Any]) -> routing_config.HaproxyServic
         service["listen_port"],
         service["destination_port"],
         check,
-        bool(service["proxyprotocol"]),
-        int(health_check.get("port") or 0),
+        proxy=bool(service["proxyprotocol"]),
+        check_port=int(health_check.get("port") or 0),
     )
 
 

@@ -50,7 +50,7 @@ _POLL_SECONDS = 2.0
 _API_TIMEOUT_SECONDS = 10.0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class HaproxyRoute:
     """The backend address for a host and path."""
 
@@ -76,7 +76,11 @@ def build_routes(ingresses: Iterable[Object], services: Mapping[tuple[str, str],
                 address = None if service is None else _service_address(service, backend["port"])
                 if address is not None:
                     exact = path.get("pathType") == "Exact"
-                    result.append(HaproxyRoute(rule.get("host", ""), path.get("path", "/"), exact, address))
+                    result.append(
+                        HaproxyRoute(
+                            host=rule.get("host", ""), path=path.get("path", "/"), exact=exact, address=address
+                        )
+                    )
     return sorted(result, key=lambda route: (-len(route.path), route.host, route.address))
 
 

@@ -270,7 +270,7 @@ def old_server_status(old: OldServer, current: RawResource | None, *, same_proje
     if current is None:
         # A server that was never recorded in this project may be running elsewhere.
         return OldServerStatus(old.name, off=same_project and old.id is not None)
-    return OldServerStatus(old.name, current["status"] == "off", exists=True, addresses=_addresses(current))
+    return OldServerStatus(old.name, off=current["status"] == "off", exists=True, addresses=_addresses(current))
 
 
 def created_server_addresses(api: HetznerApi, restore_id: str) -> frozenset[str]:

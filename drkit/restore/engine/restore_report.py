@@ -85,7 +85,7 @@ class CriticalPath:
     seconds: float = 0.0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RestoreReport:
     """The outcome of a restore across all its attempts."""
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 def _resource(group: str, version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
-    return Resource(group, version, plural, kind, namespaced, frozenset())
+    return Resource(group, version, plural, kind, namespaced=namespaced, verbs=frozenset())
 
 
 CLAIMS = _resource("", "v1", "persistentvolumeclaims", "PersistentVolumeClaim")

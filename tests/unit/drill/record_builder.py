@@ -130,7 +130,7 @@ class RecordBuilder:
 
         Writes use rows 0, 1, 2 and so on. Writes in the last tenth of an outage have an unknown outcome.
         """
-        self.probes.append(Probe(name, kind, f"{kind}://{name}", every, timeout, window, session))
+        self.probes.append(Probe(name, kind, f"{kind}://{name}", every, timeout, window, session=session))
         for long_lived in (False, True) if session else (False,):
             for number in range(int(self.stopped_at / every)):
                 self.requests.append(self._request(self.probes[-1], number, outages, session=long_lived))
@@ -147,9 +147,11 @@ class RecordBuilder:
         if outage is not None:
             unknown = probe.kind == SQL_WRITE and since >= outage[0] + 0.9 * outage[1]
             outcome = record.UNKNOWN if unknown else record.FAILED
-            result = ProbeResult(due + probe.timeout, probe.name, number, due, sent, outcome, session, "timeout")
+            result = ProbeResult(
+                due + probe.timeout, probe.name, number, due, sent, outcome, session=session, message="timeout"
+            )
         else:
-            result = ProbeResult(round(due + LATENCY, 6), probe.name, number, due, sent, record.OK, session)
+            result = ProbeResult(round(due + LATENCY, 6), probe.name, number, due, sent, record.OK, session=session)
         if probe.kind == SQL_WRITE:
             result = replace(result, row=row)
         if probe.kind in {SQL_READ, SQL_WRITE} and result.outcome == record.OK:

@@ -12,7 +12,9 @@ if TYPE_CHECKING:
 
 
 def probe_result(number: int, outcome: str = OK, probe: str = "page", *, session: bool = False) -> ProbeResult:
-    return ProbeResult(number + 0.1, probe, number, float(number), float(number), outcome, session, "timeout")
+    return ProbeResult(
+        number + 0.1, probe, number, float(number), float(number), outcome, session=session, message="timeout"
+    )
 
 
 def test_record_is_read_incrementally_across_partial_lines(tmp_path: Path) -> None:

@@ -65,8 +65,9 @@ def make_facts(*points: Point, names: tuple[str, ...] = ("billing",), **override
         PointFacts(
             backup.id,
             backup.summary.created,
-            backup.complete,
-            *((backup.verified.level, backup.verified.at) if backup.verified else ()),
+            complete=backup.complete,
+            level=backup.verified.level if backup.verified else "",
+            at=backup.verified.at if backup.verified else "",
         )
         for backup in points
     )

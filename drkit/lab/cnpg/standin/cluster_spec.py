@@ -84,7 +84,7 @@ class InitdbSpec:
     ctype: str = "C"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ClusterSpec:
     """A cluster of PostgreSQL instances."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 
 from . import paths, pki
@@ -55,6 +55,7 @@ class EtcdStartup:
     name: str
     address: str
     initial_cluster: str
+    _: KW_ONLY
     new_cluster: bool
 
 

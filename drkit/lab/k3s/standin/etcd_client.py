@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 
 from . import bootstrap, log, paths
@@ -34,6 +34,7 @@ class EtcdPeer:
     id: str
     name: str
     peer: str
+    _: KW_ONLY
     learner: bool
 
     @property
@@ -106,7 +107,7 @@ class EtcdctlClient:
                 f"{entry['ID']:x}",
                 entry.get("name", ""),
                 entry["peerURLs"][0],
-                entry.get("isLearner", False),
+                learner=entry.get("isLearner", False),
             )
             for entry in response["members"]
         ]

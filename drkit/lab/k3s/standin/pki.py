@@ -7,7 +7,7 @@ import ipaddress
 import json
 import os
 import secrets
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -54,6 +54,7 @@ class CertificateSubject:
     name: str
     groups: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()
+    _: KW_ONLY
     server: bool = False
     client: bool = True
 

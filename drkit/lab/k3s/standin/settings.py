@@ -75,7 +75,7 @@ _SHORT = {"-t": "token", "-s": "server"}
 _ENVIRONMENT = {"K3S_TOKEN": "token", "K3S_TOKEN_FILE": "token-file", "K3S_URL": "server", "K3S_NODE_NAME": "node-name"}
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class StandInSettings:
     """The merged settings. Names and defaults are k3s's; addresses and ranges are text as in the file."""
 

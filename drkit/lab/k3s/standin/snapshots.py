@@ -203,7 +203,7 @@ def format_json(snapshots: Sequence[SavedSnapshot]) -> str:
     return json.dumps({"apiVersion": "k3s.cattle.io/v1", "kind": "ETCDSnapshotFileList", "items": items}, indent=2)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class SnapshotSchedule:
     """The allowed minutes, hours, days, months and weekdays (0 is Sunday)."""
 
@@ -241,7 +241,15 @@ def parse_cron(text: str) -> SnapshotSchedule:
     except ValueError as error:
         raise FatalError(f"failed to parse the cron schedule: {text}") from error
     weekdays = frozenset(day % _DAYS_PER_WEEK for day in sets[4])
-    return SnapshotSchedule(sets[0], sets[1], sets[2], sets[3], weekdays, fields[2] == "*", fields[4] == "*")
+    return SnapshotSchedule(
+        minutes=sets[0],
+        hours=sets[1],
+        days=sets[2],
+        months=sets[3],
+        weekdays=weekdays,
+        any_day=fields[2] == "*",
+        any_weekday=fields[4] == "*",
+    )
 
 
 def _parse_cron_field(field: str, low: int, high: int) -> frozenset[int]:

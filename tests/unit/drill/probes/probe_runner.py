@@ -88,7 +88,7 @@ async def run_probes(
     with Recorder(path, time.monotonic()) as recorder:
         run = ProbeRun(recorder)
         writer = RecordWriter(recorder, run.errors.append)
-        probes = {name: Probe(name, "of a test", name, every, timeout, None, session) for name in kinds}
+        probes = {name: Probe(name, "of a test", name, every, timeout, None, session=session) for name in kinds}
         specs = [(probes[name], kind.writes) for name, kind in kinds.items()]
         series: Sequence[SeriesRunner] = [
             SeriesRunner(timetable, kinds[timetable.probe], timeout, recorder, writer, run.errors.append, lambda: None)

@@ -79,7 +79,9 @@ def probe_requests(probe: Probe, *, session: bool = False) -> Iterator[ProbeResu
         latency = (0.004 if session else 0.011) + 0.0007 * ((number * 7919) % 17) + (0.2 if number % 211 == 70 else 0)
         latency = 2.0 if outcome != OK else latency
         error = "" if outcome == OK else "timeout" if number % 5 else "refused"
-        yield ProbeResult(round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session, error)
+        yield ProbeResult(
+            round(due + latency, 6), probe.name, number, due, due + 0.0004, outcome, session=session, message=error
+        )
 
 
 def events() -> list[ClusterEvent]:
@@ -131,20 +133,20 @@ def _series(probe: Probe, *, session: bool = False) -> ProbeSeries:
         probe.name,
         probe.kind,
         probe.where,
-        session,
-        probe.every,
-        probe.window,
-        len(requests),
-        sum(request.outcome == FAILED for request in requests),
-        sum(request.outcome == UNKNOWN for request in requests),
-        outages,
-        longest,
-        None if probe.window is None else round(longest - probe.window, 3),
-        0.0009,
-        0.009 if session else 0.017,
-        0.023,
-        expected.get("seconds"),
-        expected.get("error"),
+        session=session,
+        every=probe.every,
+        window=probe.window,
+        sent=len(requests),
+        failed=sum(request.outcome == FAILED for request in requests),
+        unknown=sum(request.outcome == UNKNOWN for request in requests),
+        outages=outages,
+        longest=longest,
+        beyond=None if probe.window is None else round(longest - probe.window, 3),
+        lateness_p99=0.0009,
+        latency_p50=0.009 if session else 0.017,
+        latency_p99=0.023,
+        predicted=expected.get("seconds"),
+        predicted_error=expected.get("error"),
     )
 
 

@@ -162,7 +162,7 @@ def test_fault_must_preserve_etcd_quorum(
     fault: str, unhealthy: tuple[str, ...], members: tuple[EtcdMemberHealth, ...], refused: bool
 ) -> None:
     """A single-member cluster is exempt, because it has no majority to lose."""
-    current = tuple(EtcdMemberHealth(member.name, member.name not in unhealthy) for member in members)
+    current = tuple(EtcdMemberHealth(member.name, healthy=member.name not in unhealthy) for member in members)
     assert refusal_names(single_fault(fault, "s1"), replace(HEALTHY_LAB, members=current)) == ["quorum"] * refused
 
 
