@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.backup.datastore import etcd_snapshot
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.backup.datastore.embedded_datastores import fingerprint_sqlite
-from drkit.backup.sources.topology import topology_details
+from drkit.backup.sources.cluster_topology import topology_details
 from drkit.cluster.commands import presets
 from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.manifests import read_export

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 BANNER = "drkit lab: a stand-in for a Storage Box"
-_SCRIPT = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/storage_box.py"))
+_SCRIPT = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/forced_commands.py"))
 _START_SECONDS = 15.0
 _PAM = Path("/etc/pam.d/sshd")
 _SSHD = "/usr/sbin/sshd"

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.backup.sources.manifests import ManifestsSource
-from drkit.backup.sources.topology import TopologySource
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config

@@ -24,6 +24,30 @@ def test_public_class_names_are_unique() -> None:
     assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
 
 
+def test_file_names_are_unique() -> None:
+    """Only a command in ``cli/`` shares its name with a module elsewhere: the user types that name."""
+    files = defaultdict(list)
+    for path in map(Path, SOURCES):
+        is_command = path.parent.name == "cli" and "\ndef add_to(" in SOURCES[str(path)]
+        if not path.name.startswith("__") and not is_command:
+            files[path.name].append(str(path))
+    assert "main.py" in files
+    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
+
+
+def test_text_and_names_use_standard_terms() -> None:
+    """Each of these words has a standard term: the user, missing, interrupted, recreated, pruned, fixed, confirmed."""
+    words = (
+        "somebody|whoever|nobody[ _](?:said|knows|can|has)|lacks|cut[ _]short|anew|remade|thinned|vanished|mend(?:ed)?"
+        "|vouch(?:ed)?|spared|put[ _]back|is[ _]not[ _]there|told"
+    )
+    pattern = re.compile(rf"(?<![a-z])(?:{words})(?![a-z])|\bfor each in\b|\bdef _?see[_(]", re.IGNORECASE)
+    tests = (path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    test_names = " ".join(name for text in tests for name in re.findall(r"def (test_\w+)", text))
+    texts = {**SOURCES, "names of tests": test_names}
+    assert {path: found for path, text in texts.items() if (found := pattern.findall(text))} == {}
+
+
 def test_no_file_has_more_than_500_lines() -> None:
     assert [path for path, text in SOURCES.items() if text.count("\n") > 500] == []
 

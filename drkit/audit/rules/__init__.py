@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Final
 
 from drkit.audit.rules import (
     backups,
-    control_plane,
     failure_timing,
     load_balancing,
     patch_drift,
     postgres_availability,
     redundancy,
     security,
+    servers_and_etcd,
 )
 from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding, RuleInput
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 
 RULES: Final[tuple[AuditRule, ...]] = (
-    *control_plane.SERVER_RULES,
-    *control_plane.ETCD_RULES,
+    *servers_and_etcd.SERVER_RULES,
+    *servers_and_etcd.ETCD_RULES,
     *redundancy.REPLICA_RULES,
     *redundancy.PLACEMENT_RULES,
     *failure_timing.RULES,

@@ -6,11 +6,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.backup.sources import cnpg_databases, volumes
+from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.backup.sources.commands import CommandSource
 from drkit.backup.sources.datastore import DatastoreSource
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.backup.sources.topology import TopologySource
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
 from drkit.common.clock import SystemClock

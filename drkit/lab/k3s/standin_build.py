@@ -76,7 +76,7 @@ if sys.argv[1:] == ["--version"]:
     print(version_text())
     sys.exit()
 
-from k3s_standin.main import main
+from k3s_standin.k3s_command import main
 
 sys.exit(main())
 """

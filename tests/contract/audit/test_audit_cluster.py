@@ -15,7 +15,7 @@ from drkit.audit.evaluate import run_audit
 from drkit.audit.from_live_cluster import collect_objects, with_secret_services
 from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources.topology import TopologySource
+from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock

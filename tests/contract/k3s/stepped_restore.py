@@ -18,9 +18,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.backup.sources.datastore import DatastoreSource
 from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.backup.sources.topology import TopologySource
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.cluster.nodes.ssh import SshNode

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.backup.sources.topology import TopologySource
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect

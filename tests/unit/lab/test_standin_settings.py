@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from drkit.lab.k3s.standin import agent, api_clients, components, datastore, etcd_client, settings, snapshots
+from drkit.lab.k3s.standin import agent, api_clients, components, datastore_member, etcd_client, settings, snapshots
 from drkit.lab.k3s.standin.deploy_controller import node_hosts, read_packaged, render_manifest, select_manifests
 from drkit.lab.k3s.standin.log import FatalError
 
@@ -59,18 +59,18 @@ def test_boolean_flags_need_no_value(arguments: list[str], value: bool) -> None:
 @pytest.mark.parametrize(
     ("file", "has_etcd", "kind"),
     [
-        ({}, False, datastore.StorageBackend.SQLITE),
-        ({"cluster-init": True}, False, datastore.StorageBackend.ETCD),
-        ({"server": "https://a:6443"}, False, datastore.StorageBackend.ETCD),
-        ({}, True, datastore.StorageBackend.ETCD),
-        ({"cluster-reset": True}, False, datastore.StorageBackend.ETCD),
-        ({"datastore-endpoint": "postgres://a"}, True, datastore.StorageBackend.EXTERNAL),
+        ({}, False, datastore_member.StorageBackend.SQLITE),
+        ({"cluster-init": True}, False, datastore_member.StorageBackend.ETCD),
+        ({"server": "https://a:6443"}, False, datastore_member.StorageBackend.ETCD),
+        ({}, True, datastore_member.StorageBackend.ETCD),
+        ({"cluster-reset": True}, False, datastore_member.StorageBackend.ETCD),
+        ({"datastore-endpoint": "postgres://a"}, True, datastore_member.StorageBackend.EXTERNAL),
     ],
 )
 def test_datastore_type_follows_from_the_settings(
-    file: dict[str, Any], has_etcd: bool, kind: datastore.StorageBackend
+    file: dict[str, Any], has_etcd: bool, kind: datastore_member.StorageBackend
 ) -> None:
-    assert datastore.select_backend(merged(file), has_etcd=has_etcd) is kind
+    assert datastore_member.select_backend(merged(file), has_etcd=has_etcd) is kind
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /etc/ssh/ssh_host_*
 COPY sshd_config /etc/ssh/sshd_config
 COPY lab-box /usr/local/sbin/
-COPY storage_box.py /usr/local/lib/
+COPY forced_commands.py /usr/local/lib/
 COPY borg /usr/local/bin/
 RUN chmod 755 /usr/local/sbin/lab-box /usr/local/bin/borg
 CMD ["/usr/local/sbin/lab-box"]

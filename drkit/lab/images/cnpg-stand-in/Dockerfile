@@ -6,4 +6,4 @@ USER root
 COPY cnpg_standin/ /usr/local/lib/cnpg-stand-in/cnpg_standin/
 USER 26
 ENV PYTHONPATH=/usr/local/lib/cnpg-stand-in PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
-CMD ["python3", "-m", "cnpg_standin.main"]
+CMD ["python3", "-m", "cnpg_standin.reconcile_loop"]

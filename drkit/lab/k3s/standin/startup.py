@@ -12,7 +12,7 @@ from . import (
     agent,
     api_clients,
     components,
-    datastore,
+    datastore_member,
     etcd_client,
     log,
     node_state,
@@ -49,11 +49,13 @@ def run_server(settings: StandInSettings) -> None:
     node = agent.detect_node(settings)
     for directory in (paths.SERVER, paths.TLS / "etcd", paths.CRED, paths.MANIFESTS):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    kind = datastore.select_backend(settings, has_etcd=(paths.ETCD / "member").exists())
-    member = datastore.DatastoreMember(settings, node.name, node.address, datastore.resolve_password(settings, kind))
+    kind = datastore_member.select_backend(settings, has_etcd=(paths.ETCD / "member").exists())
+    member = datastore_member.DatastoreMember(
+        settings, node.name, node.address, datastore_member.resolve_password(settings, kind)
+    )
     log.info(f"Starting drkit's stand-in for k3s {VERSION} (not k3s itself)")
     if settings.cluster_reset:
-        datastore.reset_cluster(member)
+        datastore_member.reset_cluster(member)
         return
     children = ComponentProcesses()
     try:
@@ -65,20 +67,20 @@ def run_server(settings: StandInSettings) -> None:
 def _serve(
     settings: StandInSettings,
     node: agent.AgentNode,
-    member: datastore.DatastoreMember,
-    kind: datastore.StorageBackend,
+    member: datastore_member.DatastoreMember,
+    kind: datastore_member.StorageBackend,
     children: ComponentProcesses,
 ) -> None:
     store: EtcdctlClient | None = None
     was_reset = paths.RESET_FLAG.exists()
     endpoint = f"https://127.0.0.1:{components.ETCD_CLIENT_PORT}"
-    if kind is datastore.StorageBackend.ETCD:
-        store = datastore.start_etcd(member, children)
+    if kind is datastore_member.StorageBackend.ETCD:
+        store = datastore_member.start_etcd(member, children)
     else:
-        endpoint = datastore.start_kine(member, kind, children).endpoint
-    datastore.write_token(member.password)
+        endpoint = datastore_member.start_kine(member, kind, children).endpoint
+    datastore_member.write_token(member.password)
     kube = NodeApiClient(_LOCAL_API_URL, pki.SERVER_CA.certificate, paths.TLS / "client-supervisor")
-    leader_elect = kind is not datastore.StorageBackend.SQLITE
+    leader_elect = kind is not datastore_member.StorageBackend.SQLITE
     children.start("kube-apiserver", components.api_server_args(settings, node.address, endpoint))
     wait_for("the API server", kube.is_ready, children)
     write_kubeconfig(settings)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from . import log, paths, server, settings, snapshots, version_text
+from . import log, paths, settings, snapshots, startup, version_text
 from .log import FatalError
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def _dispatch(arguments: Sequence[str]) -> int:
         config = _with_token_file(_load_settings(rest))
         for key in config.skipped:
             log.warning(f"Unknown flag --{key} found in config.yaml, skipping")
-        (server.run_server if command == "server" else server.run_agent)(config)
+        (startup.run_server if command == "server" else startup.run_agent)(config)
     elif command == "etcd-snapshot":
         _run_snapshot_command(rest)
     elif command == "ctr":
