@@ -1,14 +1,12 @@
-"""Audit reports: a self-contained HTML page, SARIF, and text for a terminal."""
+"""Audit reports: a self-contained HTML page and text for a terminal."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
-from drkit import __version__
-from drkit.audit.rules.rule import CRITICAL, HIGH, LOW, MEDIUM, SEVERITIES, shell_command
+from drkit.audit.rules.rule import SEVERITIES, shell_command
 from drkit.common.html import html_start, render_markdown
 from drkit.common.text_format import escape_html, format_table, printable
 
@@ -24,10 +22,6 @@ if TYPE_CHECKING:
 
 _STYLE = Path(__file__).with_name("audit_report.css")
 
-_SARIF_LEVELS: Final = {CRITICAL: "error", HIGH: "error", MEDIUM: "warning", LOW: "note"}
-_SARIF_SCORES: Final = {CRITICAL: "9.5", HIGH: "8.0", MEDIUM: "5.0", LOW: "2.0"}
-"""GitHub's ``security-severity``: critical from 9, high from 7, medium from 4."""
-_SARIF_SCHEMA: Final = "https://json.schemastore.org/sarif-2.1.0.json"
 
 _SUMMARY_FINDINGS = 3
 _FULL_SHARE = 0.995
@@ -172,82 +166,6 @@ def _html_unchecked(audit: AuditResult) -> Iterator[str]:
         yield f"<h2>Not checked</h2>\n<ul>{items}</ul>"
     if audit.limitations:
         yield f"<h2>Limitations</h2>\n<ul>{''.join(f'<li>{escape_html(note)}</li>' for note in audit.limitations)}</ul>"
-
-
-def render_sarif(audit: AuditResult) -> dict[str, Any]:
-    """Render an audit as SARIF 2.1.0 (OASIS Static Analysis Results Interchange Format).
-
-    Findings concern a cluster, so they have logical locations. The runbook serves as the physical location for viewers
-    that require one.
-    """
-    rules = [result.rule for result in audit.rule_results]
-    indexes = {rule.id: index for index, rule in enumerate(rules)}
-    return {
-        "$schema": _SARIF_SCHEMA,
-        "version": "2.1.0",
-        "runs": [
-            {
-                "tool": {
-                    "driver": {
-                        "name": "drkit audit",
-                        "version": __version__,
-                        "rules": [_sarif_rule(rule) for rule in rules],
-                    }
-                },
-                "automationDetails": {"id": f"drkit-audit/{audit.cluster}/"},
-                "results": [_sarif_result(audit, rule, finding, indexes) for rule, finding in audit.findings()],
-                "invocations": [
-                    {"executionSuccessful": True, "toolExecutionNotifications": [*_sarif_notifications(audit)]}
-                ],
-            }
-        ],
-    }
-
-
-def _sarif_notifications(audit: AuditResult) -> Iterator[dict[str, Any]]:
-    for index, result in enumerate(audit.rule_results):
-        if result.skip_reason:
-            yield {
-                "level": "warning",
-                "message": {"text": f"not checked: {result.skip_reason}"},
-                "associatedRule": {"id": result.rule.id, "index": index},
-            }
-    for note in audit.limitations:
-        yield {"level": "note", "message": {"text": note}}
-
-
-def _sarif_rule(rule: AuditRule) -> dict[str, Any]:
-    return {
-        "id": rule.id,
-        "shortDescription": {"text": rule.title},
-        "help": {"text": f"See {rule.runbook}."},
-        "defaultConfiguration": {"level": _SARIF_LEVELS[rule.severity]},
-        "properties": {
-            "severity": rule.severity,
-            "security-severity": _SARIF_SCORES[rule.severity],
-            "runbook": rule.runbook,
-        },
-    }
-
-
-def _sarif_result(audit: AuditResult, rule: AuditRule, finding: Finding, indexes: dict[str, int]) -> dict[str, Any]:
-    impact = f" Impact: {format_impact(finding)}." if format_impact(finding) else ""
-    fix_lines = "".join(f"\n{line}" for line in format_fix(finding.fix))
-    # The fingerprint leaves out the message, whose numbers change between runs.
-    fingerprint = hashlib.sha256(f"{audit.cluster}\0{rule.id}\0{finding.subject}".encode()).hexdigest()
-    return {
-        "ruleId": rule.id,
-        "ruleIndex": indexes[rule.id],
-        "level": _SARIF_LEVELS[rule.severity],
-        "message": {"text": f"{finding.subject}: {finding.message}.{impact} Fix: {finding.fix.advice}.{fix_lines}"},
-        "locations": [
-            {
-                "physicalLocation": {"artifactLocation": {"uri": rule.runbook}, "region": {"startLine": 1}},
-                "logicalLocations": [{"fullyQualifiedName": finding.subject, "kind": "resource"}],
-            }
-        ],
-        "partialFingerprints": {"drkit/v1": fingerprint},
-    }
 
 
 def render_summary(audit: AuditResult) -> Iterator[str]:

@@ -51,11 +51,8 @@ ETCD: Final = "etcd"
 CERTIFICATES: Final = "certificates"
 INGRESS_CERTIFICATES: Final = "served"
 REPLICATION: Final = "replication"
-DRILLS: Final = "drills"
 DATASTORE: Final = "datastore"
 PATCHES: Final = "patches"
-
-NO_DRILL: Final = "no drill with a prediction is recorded on this machine"
 
 
 def qualified_kind(resource: Resource) -> str:
@@ -132,18 +129,6 @@ class BackupState:
 
 
 @dataclass(frozen=True)
-class DrillMeasurement:
-    """The predicted and the measured outage of a probe in a past drill, in seconds."""
-
-    run: str
-    probe: str
-    predicted: float
-    predicted_error: float
-    measured: float
-    measured_error: float
-
-
-@dataclass(frozen=True)
 class AuditSnapshot:
     """Everything that an audit knows about a cluster.
 
@@ -168,7 +153,6 @@ class AuditSnapshot:
     certificates: tuple[CertificateInfo, ...] = ()
     replication: tuple[ReplicationLag, ...] = ()
     backups: BackupState | None = None
-    drills: tuple[DrillMeasurement, ...] = ()
     patches: tuple[PatchResult, ...] = ()
     secret_services: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     unknown: Mapping[str, str] = field(default_factory=dict)

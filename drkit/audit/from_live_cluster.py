@@ -1,4 +1,4 @@
-"""Collection of a snapshot from a live cluster, its provider, its vaults and its past drills.
+"""Collection of a snapshot from a live cluster, its provider and its vaults.
 
 A part that cannot be collected is marked as unknown, with the reason.
 """
@@ -7,25 +7,22 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
 from drkit.audit import k3s_servers
 from drkit.audit.audit_snapshot import (
     BACKUPS,
     BALANCER,
-    DRILLS,
     INGRESS_CERTIFICATES,
     INGRESSES,
     KINDS,
-    NO_DRILL,
     PATCHES,
     PROVIDER,
     REPLICATION,
     AuditSnapshot,
     BackupState,
     CertificateInfo,
-    DrillMeasurement,
     ReplicationLag,
     SourceBackup,
     qualified_kind,
@@ -42,7 +39,6 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
-from drkit.drill import history
 from drkit.points import recoverability
 from drkit.points.catalog import Catalog, open_descriptor, read_catalog
 from drkit.points.recoverability import assess_recoverability
@@ -51,7 +47,7 @@ from drkit.postgres.pod_access import PodDatabase
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Mapping
     from datetime import datetime
 
     from drkit.cluster.kube.api import KubeApi, KubeClient, Object
@@ -84,7 +80,6 @@ def collect_snapshot(config: Config, now: datetime) -> AuditSnapshot:
             "set it in drkit.yaml, or audit a backup: drkit audit --point latest",
         )
     snapshot = with_provider(collect_objects(api, now), config)
-    snapshot = _with_drills(snapshot, config.cluster.name)
     snapshot = with_servers(snapshot, config.cluster)
     snapshot = _with_ingress_certificates(snapshot, api)
     snapshot = with_secret_services(snapshot, api)
@@ -114,20 +109,7 @@ def collect_objects(api: KubeApi, now: datetime) -> AuditSnapshot:
         kind = qualified_kind(resource)
         if kind in KINDS:
             by_kind[kind] = tuple(item for page in api.pages(resource.path) for item in page["items"])
-    return AuditSnapshot(taken=now, listed=by_kind, unknown={DRILLS: NO_DRILL})
-
-
-def _with_drills(snapshot: AuditSnapshot, cluster: str) -> AuditSnapshot:
-    """Add the measurements from the newest drill of each scenario."""
-    measurements = tuple(
-        measurement
-        for verdict in history.valid_verdicts(cluster)
-        for measurement in extract_measurements(verdict, cluster)
-    )
-    if not measurements:
-        return snapshot
-    unknown = {name: reason for name, reason in snapshot.unknown.items() if name != DRILLS}
-    return replace(snapshot, drills=measurements, unknown=unknown)
+    return AuditSnapshot(taken=now, listed=by_kind)
 
 
 def with_provider(snapshot: AuditSnapshot, config: Config) -> AuditSnapshot:
@@ -237,29 +219,6 @@ def _dsn_endpoints(config: Config) -> Iterable[tuple[str, str, int]]:
                 continue  # the backup reports unreadable secrets
             port = parameters.get("port", "")
             yield database.name, parameters.get("host", ""), int(port) if port.isdigit() else _POSTGRES_PORT
-
-
-def extract_measurements(verdict: Any, cluster: str) -> Iterator[DrillMeasurement]:
-    """Yield the series of a verdict that have a prediction. Verdicts of other clusters yield nothing.
-
-    Args:
-        verdict: the stored JSON verdict of a valid drill.
-    """
-    if fields.text(verdict, "cluster") != cluster:
-        return
-    for series in fields.items(verdict, "series"):
-        predicted, longest = fields.number(series, "predicted"), fields.number(series, "longest")
-        if predicted is None or longest is None or fields.at(series, "session") is True:
-            continue
-        errors = [fields.number(outage, "error") or 0.0 for outage in fields.items(series, "outages")]
-        yield DrillMeasurement(
-            run=fields.text(verdict, "run"),
-            probe=fields.text(series, "probe"),
-            predicted=predicted,
-            predicted_error=fields.number(series, "predicted_error") or 0.0,
-            measured=longest,
-            measured_error=max(errors, default=fields.number(series, "every") or 0.0),
-        )
 
 
 def vault_location(url: str) -> str:

@@ -12,11 +12,9 @@ from drkit.audit.audit_snapshot import (
     BALANCER,
     CERTIFICATES,
     DATASTORE,
-    DRILLS,
     ETCD,
     INGRESSES,
     KINDS,
-    NO_DRILL,
     PATCHES,
     PROVIDER,
     REPLICATION,
@@ -105,7 +103,6 @@ def _snapshot_from_sources(point: Point, sources: list[SourceEntry], vaults: Map
         listed=objects,
         unknown=dict.fromkeys((ETCD, REPLICATION), reason)
         | {
-            DRILLS: NO_DRILL,
             BACKUPS: "backups are only checked in an audit of the live cluster",
             PATCHES: "patches can only be checked on a live cluster",
         },

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 FAILURE_BY_FAULT: Final[Mapping[str, str]] = {
     "power-off": NODE_DOWN,
-    "reset": NODE_DOWN,
     "isolate": NODE_ISOLATED,
     "drain": DRAINED,
     "delete-pod": POD_DELETED,

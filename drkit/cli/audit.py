@@ -68,9 +68,6 @@ def audit(
             help="Exit with 23 at this severity or above: critical, high, medium, low or never.",
         ),
     ] = "high",
-    sarif_file: Annotated[
-        Path | None, typer.Option("--sarif", metavar="FILE", help="Also write the findings as SARIF 2.1.0.")
-    ] = None,
     html_file: Annotated[
         Path | None, typer.Option("--html", metavar="FILE", help="Also write the report as an HTML page.")
     ] = None,
@@ -91,7 +88,8 @@ def audit(
         raise UsageError(f"invalid --fail-on {fail_on!r}", f"use one of {', '.join(SEVERITIES)}, or never")
     parse_overrides(what_if)
     result = _run_audit(config_file, point, what_if)
-    _write_reports(result, sarif_file, html_file)
+    if html_file is not None:
+        _write_page(result, html_file)
     if as_json:
         show_json(result.as_json())
     else:
@@ -133,16 +131,11 @@ def _run_audit(config_file: Path | None, point: str, what_if: str) -> AuditResul
     return run_audit(snapshot, config.cluster.name, "live", what_if, read_lab_health_checks(config))
 
 
-def _write_reports(result: AuditResult, sarif_file: Path | None, html_file: Path | None) -> None:
-    import json
-
-    from drkit.audit.audit_report import render_html, render_sarif
+def _write_page(result: AuditResult, html_file: Path) -> None:
+    from drkit.audit.audit_report import render_html
     from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
 
-    if sarif_file is not None:
-        write_report(sarif_file, json.dumps(render_sarif(result), indent=2, ensure_ascii=False) + "\n")
-    if html_file is not None:
-        write_report(html_file, render_html(result, load_pages_by_path(runbook_directory())))
+    write_report(html_file, render_html(result, load_pages_by_path(runbook_directory())))
 
 
 @handle_errors

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config
-    from drkit.drill.history import PastRun
     from drkit.drill.report.verdict_text import SkippedScenario
     from drkit.drill.resolved_scenario import Drill, DrillPrediction
     from drkit.drill.run_suite import DrillPreview, SuiteRun
@@ -78,7 +77,7 @@ def list_scenarios(
         print(schema_text(), end="")
         return
     scenarios = load_scenarios(find_scenarios(_find_optional_config(config_file)))
-    last = history.newest_runs()
+    last = history.newest_verdicts()
     if as_json:
         show_json(
             {"scenarios": [_scenario_as_json(entry, scenario, last.get(entry.name)) for entry, scenario in scenarios]}
@@ -106,7 +105,7 @@ def _find_optional_config(explicit: Path | None) -> Path | None:
         return None
 
 
-def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: PastRun | None) -> dict[str, Any]:
+def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: Verdict | None) -> dict[str, Any]:
     return {
         "name": entry.name,
         "title": scenario.title,
@@ -119,7 +118,7 @@ def _scenario_as_json(entry: ScenarioFile, scenario: Scenario, last: PastRun | N
     }
 
 
-def _describe_last_run(last: PastRun | None) -> str:
+def _describe_last_run(last: Verdict | None) -> str:
     from drkit.drill.verdict import outcome_label
 
     if last is None:
@@ -255,11 +254,10 @@ def _report_trend(scenario: str, *, as_json: bool) -> None:
     if not trend.runs:
         available = ", ".join(sorted({verdict.scenario for verdict in verdicts})) or "none"
         raise UsageError(f"no run of {scenario} has a verdict on this machine", f"scenarios with verdicts: {available}")
-    page = history.write_trend(history.drills_dir(), trend)
     if as_json:
-        show_json({**trend.as_json(), "page": str(page), "unreadable": unreadable})
+        show_json({**trend.as_json(), "unreadable": unreadable})
         return
-    for line in [*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable), f"page: {page}"]:
+    for line in [*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable)]:
         print(line)
 
 

@@ -29,9 +29,6 @@ from drkit.cli import (
 from drkit.cli.common import exit_codes_help
 from drkit.cli.help_pages import style_commands
 
-_RENAMED_OPTIONS = {"part-will-do": "allow-partial", "patience": "retry-for", "accept-vanished": "accept-missing"}
-"""Former spellings, which still work but are not shown."""
-
 app = typer.Typer(
     name="drkit",
     help="Backup, disaster recovery and high-availability drills for small k3s clusters and PostgreSQL."
@@ -40,10 +37,7 @@ app = typer.Typer(
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    context_settings={
-        "help_option_names": ["-h", "--help"],
-        "token_normalize_func": lambda name: _RENAMED_OPTIONS.get(name, name),
-    },
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 init.add_to(app)
 check.add_to(app)

@@ -12,7 +12,7 @@ from drkit.drill.cluster_health import NODE, subject_name
 from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
-from drkit.drill.faults.provider_faults import Detach, PowerOff, Reset
+from drkit.drill.faults.provider_faults import Detach, PowerOff
 from drkit.drill.faults.resource_faults import FillDisk, PressMemory
 from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.record import (
@@ -49,7 +49,6 @@ TIMER_MARGIN_SECONDS = 30.0
 
 FACTORIES: Mapping[str, Callable[[Injection, FaultContext, int], Fault]] = {
     "power-off": PowerOff,
-    "reset": Reset,
     "detach": Detach,
     "isolate": Isolate,
     "isolate-from-api": IsolateFromApi,

@@ -103,7 +103,7 @@ class SuiteRun:
     """The results of a sequence of drills.
 
     Attributes:
-        reports: the suite's JSON and JUnit XML reports; empty for a single drill.
+        reports: the suite's JSON report; empty for a single drill.
     """
 
     total: SuiteResult
@@ -226,7 +226,7 @@ class SuiteRunner:
         if len(scenarios) == 1:
             return SuiteRun(total, tuple(verdicts))
         run_id = history.run_name(name, SystemClock().now())
-        return SuiteRun(total, tuple(verdicts), history.write_suite(history.drills_dir(), run_id, total))
+        return SuiteRun(total, tuple(verdicts), (history.write_suite(history.drills_dir(), run_id, total),))
 
     def undo(self) -> CleanupResult:
         """Revert the leftovers of earlier drills, for ``drkit drill undo``.

@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 
 from pydantic import (
     AfterValidator,
-    AliasChoices,
     BeforeValidator,
     ConfigDict,
     Field,
@@ -63,7 +62,6 @@ MAX_FAULTS = 10
 _HOST = r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
 _ADDRESS = re.compile(rf"({_HOST}|\[[0-9A-Fa-f:.]+\]):([0-9]{{1,5}})")
 _MAX_PORT = 65535
-_OLD_SPELLINGS = BeforeValidator(lambda value: {"spared": "unaffected", "hit": "affected"}.get(str(value), value))
 Host = Annotated[str, Field(pattern=rf"^{_HOST}\.?$", max_length=253)]
 ClusterName = Annotated[str, Field(pattern=r"^[a-z0-9.-]+/[a-z0-9.-]+$", max_length=320)]
 SuiteName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]*$", max_length=63)]
@@ -191,7 +189,6 @@ class FaultKind:
 
 FAULT_KINDS: dict[str, FaultKind] = {
     "power-off": FaultKind("power the server off, then on again", NODE),
-    "reset": FaultKind("hard-reset the server", NODE),
     "detach": FaultKind("remove the node from the load balancer's targets", NODE),
     "isolate": FaultKind("block traffic between the node and its peers", NODE, discovered=(PEERS,)),
     "isolate-from-api": FaultKind("block traffic between the node and all API servers", NODE, discovered=(SERVERS,)),
@@ -287,7 +284,7 @@ class SqlProbeSpec(ProbeSpec):
 
     cluster: ClusterName | None = None
     session: bool = True
-    via: Annotated[Literal["unaffected", "affected"], _OLD_SPELLINGS] = "unaffected"
+    via: Literal["unaffected", "affected"] = "unaffected"
     """Tunnel through an ``unaffected`` node, or the ``affected`` one to share its partition."""
 
 
@@ -314,7 +311,7 @@ class KubeApiProbeSpec(ProbeSpec):
     """
 
     kind: Literal["kube-api"]
-    at: Annotated[Literal["kubeconfig", "each", "unaffected", "client"], _OLD_SPELLINGS] = "kubeconfig"
+    at: Literal["kubeconfig", "each", "unaffected", "client"] = "kubeconfig"
     session: bool = True
 
 
@@ -424,7 +421,7 @@ class Scenario(ScenarioModel):
     """A scenario file. The scenario is named after the file, without ``.yaml``."""
 
     title: str = Field(min_length=1, max_length=100)
-    description: Annotated[str, Field(validation_alias=AliasChoices("description", "why"), max_length=2000)] = ""
+    description: str = Field(default="", max_length=2000)
     """The claim that the scenario tests."""
     suite: tuple[SuiteName, ...] = ()
     """The suites that include the scenario, as in `drkit drill run --suite nightly`."""

@@ -374,12 +374,6 @@ class LabPower:
                 running_lab.power_on(container)
             return was_off
 
-    def reset(self, server: str) -> None:
-        with _open_lab(self._engine, self._lab) as lab:
-            container = self._server_container(lab, server)
-            running_lab.cut_power(container)
-            running_lab.power_on(container)
-
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with _open_lab(self._engine, self._lab) as lab:
             address = running_lab.read_balancer(self._balancer(lab)).targets.get(server)

@@ -259,7 +259,7 @@ def gather_facts(
             )
             for point in catalog.points
         ),
-        drills=read_latest_drills(config.cluster.name),
+        drills=tuple(history.newest_verdicts(config.cluster.name).values()),
         restores=read_latest_restores(state.state_dir() / "reports"),
         jobs=tuple(jobs),
         shrinkage=tuple(retention.unaccepted_losses(catalog.points)),
@@ -329,19 +329,6 @@ def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
     except DrkitError as error:
         return replace(vault, storage_box_error=error.message)
     return replace(vault, storage_box=result[1] if result else None)
-
-
-def read_latest_drills(cluster: str) -> tuple[Verdict, ...]:
-    """Return the newest verdict of each scenario, sorted by name. Unreadable files are skipped."""
-    verdicts = []
-    for scenario, past in sorted(history.newest_runs(cluster).items()):
-        try:
-            verdict = history.read_verdict(history.drills_dir() / f"{past.run}{history.VERDICT_SUFFIX}")
-        except (OSError, ValueError):
-            continue
-        if verdict.scenario == scenario:
-            verdicts.append(verdict)
-    return tuple(verdicts)
 
 
 def read_latest_restores(reports: Path) -> tuple[RestoreFacts, ...]:

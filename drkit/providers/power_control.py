@@ -88,10 +88,6 @@ class PowerControl(Protocol):
         """Wait for pending power actions, power the server on, and return whether it was off."""
         ...
 
-    def reset(self, server: str) -> None:
-        """Restart the server without a shutdown."""
-        ...
-
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         """Return the load balancer targets that name the server directly, not by label selector."""
         ...

@@ -17,7 +17,7 @@ from drkit.lab.lab_provider import LabPower
 from drkit.lab.topology import ContainerRole
 from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
-from tests.lab.node_access import connect_node, shell
+from tests.lab.node_access import connect_node
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -127,17 +127,6 @@ class TestDetach(LabFaultSuite):
         assert power.target_health({TARGET_NODE}) == ()
         fault.revert()
         until(lambda: {target.port for target in power.target_health({TARGET_NODE})} == {80, 443})
-
-
-def test_reset_is_confirmed_only_after_a_reboot(context: FaultContext) -> None:
-    fault = inject_faults.create_fault(Injection("reset", TARGET_NODE, 0.0, 1.0), context)
-    assert fault.prepare().obstacle == ""
-    fault.arm(LONG)
-    assert fault.confirm() == ""
-    fault.inject()
-    until(fault.confirm, seconds=120, every=0.5)
-    fault.revert()
-    assert shell(context.nodes[TARGET_NODE], "echo up") == "up\n"
 
 
 def test_lab_requires_a_local_watchdog(context: FaultContext, power: LabPower) -> None:

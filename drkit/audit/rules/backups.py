@@ -1,15 +1,14 @@
-"""Rules for data that could be lost: backups, escrow and volumes. Also compares past drills with predictions."""
+"""Rules for data that could be lost: backups, escrow and volumes."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
-from drkit.audit.audit_snapshot import BACKUPS, DRILLS
+from drkit.audit.audit_snapshot import BACKUPS
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
-    LOW,
     MEDIUM,
     AuditRule,
     Finding,
@@ -155,22 +154,6 @@ def _check_single_provider(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _check_predictions(context: RuleInput) -> Iterator[Finding]:
-    for drill in context.snapshot.drills:
-        deviation = abs(drill.measured - drill.predicted)
-        margin = drill.predicted_error + drill.measured_error
-        if deviation > margin:
-            yield Finding(
-                f"drill {drill.run}, {drill.probe}",
-                f"predicted {drill.predicted:.1f} ± {drill.predicted_error:.1f} s, but measured {drill.measured:.1f} ± "
-                f"{drill.measured_error:.1f} s",
-                Fix(
-                    f"check the outage breakdown of {drill.run}; a setting may not be in effect",
-                    commands=("drkit drill report <record>",),
-                ),
-            )
-
-
 BACKUP_RULES: Final = (
     AuditRule("no-backup", CRITICAL, "There is no backup", _BACKUP_RUNBOOK, _check_no_backup, (BACKUPS,)),
     AuditRule("backup-old", HIGH, "A backup is too old", _BACKUP_RUNBOOK, _check_age, (BACKUPS,)),
@@ -187,14 +170,6 @@ BACKUP_RULES: Final = (
     AuditRule("no-escrow", HIGH, "No escrow recipient is configured", _BACKUP_RUNBOOK, _check_escrow, (BACKUPS,)),
     AuditRule(
         "one-provider", MEDIUM, "All copies are at one provider", _BACKUP_RUNBOOK, _check_single_provider, (BACKUPS,)
-    ),
-    AuditRule(
-        "prediction-off",
-        LOW,
-        "A drill result differs from its prediction",
-        runbook_path("timing"),
-        _check_predictions,
-        (DRILLS,),
     ),
 )
 

@@ -206,8 +206,6 @@ class ProviderFault(ABC):
 
     kind: ClassVar[str]
     powers_off: ClassVar[bool]
-    self_healing: ClassVar[bool] = False
-    """Whether the effect ends on its own. If any other fault ends early, its duration is unknown."""
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         self.target, self.context = injection.target, context
@@ -271,9 +269,7 @@ class ProviderFault(ABC):
             return NOTHING_TO_REVERT
         message = apply_revert(self.power, note.original)
         warning = finish_revert(note, self.context.watchdog)
-        if not message and not self.self_healing:
-            return NOTHING_TO_REVERT
-        return (message or f"{note.original.server} came back by itself") + warning
+        return message + warning if message else NOTHING_TO_REVERT
 
     def _note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""

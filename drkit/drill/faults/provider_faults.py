@@ -1,7 +1,6 @@
 """Faults that the provider injects.
 
 - ``power-off``: cut a server's power. The revert powers it on again.
-- ``reset``: hard-reset a server. It normally boots on its own; the revert powers it on if it stays off.
 - ``detach``: remove a running node from the load balancer's targets.
 """
 
@@ -9,18 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from drkit.common.errors import FaultFailed, NodeUnreachable
-from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import ProviderFault
 from drkit.providers.power_control import ProviderRevert
 
 if TYPE_CHECKING:
     from drkit.drill.faults.fault import FaultContext
     from drkit.drill.resolved_scenario import Injection
-
-
-# A container shares its host's boot id, so include the start time of systemd.
-_BOOT_ID_SCRIPT = "cat /proc/sys/kernel/random/boot_id; systemctl show --property=UserspaceTimestampMonotonic --value"
 
 
 class PowerOff(ProviderFault):
@@ -41,33 +34,6 @@ class PowerOff(ProviderFault):
 
     def confirm(self) -> str:
         return f"{self.target} is off" if self.power.is_off(self.target) else ""
-
-
-class Reset(PowerOff):
-    """Resets a server through the provider."""
-
-    kind: ClassVar[str] = "reset"
-    self_healing: ClassVar[bool] = True
-
-    def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
-        super().__init__(injection, context, number)
-        self._node = context.node(injection.target)
-        self._previous_boot_id = ""
-
-    def apply(self, original: ProviderRevert) -> str:
-        if not self._previous_boot_id:
-            self._previous_boot_id = revert_timer.script_output(self._node, _BOOT_ID_SCRIPT)
-        self.power.reset(original.server)
-        return f"{self.power.name} has reset {original.server}"
-
-    def confirm(self) -> str:
-        if not self._previous_boot_id:
-            return ""
-        try:
-            boot_id = revert_timer.script_output(self._node, _BOOT_ID_SCRIPT)
-        except (NodeUnreachable, FaultFailed):
-            return ""  # still booting
-        return f"{self.target} has rebooted" if boot_id != self._previous_boot_id else ""
 
 
 class Detach(ProviderFault):

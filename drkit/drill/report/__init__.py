@@ -1,1 +1,1 @@
-"""Drill reports as text, JSON, JUnit XML and HTML, and trends across runs."""
+"""Drill reports as text, JSON and HTML, and trends across runs."""

@@ -383,7 +383,6 @@ class DrillRequirement:
     """A window, expected event or invariant of a drill, and whether it was met.
 
     Attributes:
-        data_lost: whether the failure involves lost data.
         seconds: for a window, the probe's longest outage.
     """
 
@@ -391,7 +390,6 @@ class DrillRequirement:
     _: KW_ONLY
     met: bool
     evidence: str
-    data_lost: bool = False
     seconds: float | None = None
 
 
@@ -420,10 +418,7 @@ def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
     evidence = "; ".join(f"{ledger.probe}: {'; '.join(describe_ledger(ledger))}" for ledger in verdict.ledgers)
     intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
     return DrillRequirement(
-        NOTHING_LOST,
-        met=intact and bool(verdict.ledgers),
-        evidence=evidence or "nothing was written",
-        data_lost=any(ledger.lost for ledger in verdict.ledgers),
+        NOTHING_LOST, met=intact and bool(verdict.ledgers), evidence=evidence or "nothing was written"
     )
 
 

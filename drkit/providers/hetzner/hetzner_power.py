@@ -103,10 +103,6 @@ class HetznerPower:
                 self._api.run_action(f"/servers/{raw['id']}/actions/poweron")
             return was_off
 
-    def reset(self, server: str) -> None:
-        with parsing_responses():
-            self._api.run_action(f"/servers/{self._server(server)['id']}/actions/reset")
-
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with parsing_responses():
             raw = self._server(server)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.audit import audit_report
-from drkit.audit.audit_report import render_sarif
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
@@ -132,8 +131,6 @@ def test_every_format_notes_that_kubelet_certificates_are_unchecked(site: Cluste
     assert audit.as_json()["limitations"] == list(audit.limitations)
     assert f"  {audit.limitations[0]}" in list(audit_report.render_text(audit))
     assert audit.limitations[0] in audit_report.render_html(audit, {})
-    notes = render_sarif(audit)["runs"][0]["invocations"][0]["toolExecutionNotifications"]
-    assert {"level": "note", "message": {"text": audit.limitations[0]}} in notes
 
 
 def test_only_ingress_certificates_are_checked_without_server_files(site: ClusterSite) -> None:

@@ -21,7 +21,6 @@ from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import PlainReporter
-from drkit.drill import history
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
 from drkit.points.signing import load_verifier
 from tests.contract.api_server import resource
@@ -125,13 +124,6 @@ def test_database_dependency_is_read_from_a_secret(site: ClusterSite) -> None:
     ]
 
 
-def _write_verdict(run: str, cluster: str, predicted: float, outcome: str = "kept") -> None:
-    """Write the verdict of a drill in which an HTTP probe failed for 30 s."""
-    series = {"probe": "page", "session": False, "every": 0.2, "longest": 30.0, "predicted": predicted, "outages": []}
-    verdict = {"run": run, "cluster": cluster, "outcome": outcome, "series": [series]}
-    (history.drills_dir() / f"{run}{history.VERDICT_SUFFIX}").write_text(json.dumps(verdict))
-
-
 def test_command_audits_a_live_cluster_and_writes_all_formats(
     site: ClusterSite, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,8 +146,8 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
         f"vaults: {{cluster: {{url: {tmp_path / 'vault'}, passphrase: {{env: DRKIT_TEST_PASSPHRASE}}}}}}\n"
     )
     monkeypatch.setenv("DRKIT_TEST_PASSPHRASE", "of the test")
-    sarif, page = tmp_path / "audit.sarif", tmp_path / "audit.html"
-    arguments = ["audit", "--json", "--config", str(config), "--sarif", str(sarif), "--html", str(page)]
+    page = tmp_path / "audit.html"
+    arguments = ["audit", "--json", "--config", str(config), "--html", str(page)]
     result = CliRunner().invoke(app, arguments)
     assert result.exit_code == 23, result.output
     document = json.loads(result.stdout)
@@ -164,22 +156,10 @@ def test_command_audits_a_live_cluster_and_writes_all_formats(
     # A missing repository is a finding. Rules about server files and the provider remain unchecked.
     assert "no-backup" in {finding["id"] for finding in document["findings"]}
     assert {"etcd-near-quota", "no-firewall"} <= {rule["id"] for rule in document["unchecked"]}
-    assert "prediction-off" in {rule["id"] for rule in document["unchecked"]}
-    assert json.loads(sarif.read_text())["runs"][0]["results"]
     assert page.read_text().startswith("<!DOCTYPE html>")
     assert CliRunner().invoke(app, [*arguments, "--fail-on", "never"]).exit_code == 0
     text = CliRunner().invoke(app, ["audit", "--config", str(config), "--what-if", "node.grace=16s"])
     assert "PREDICTED OUTAGES with node.grace=16s" in text.stdout
     assert CliRunner().invoke(app, ["audit", "--config", str(config), "--what-if", "moon=full"]).exit_code == 2
-    _write_verdict("20260301T030000Z-worker-down", "docfast", predicted=10)
-    # Newer drills that are invalid or ran on another cluster do not hide the finding.
-    _write_verdict("20260302T030000Z-worker-down", "lab", predicted=30)
-    _write_verdict("20260303T030000Z-worker-down", "docfast", predicted=30, outcome="invalid")
-    off = [
-        finding
-        for finding in json.loads(CliRunner().invoke(app, arguments).stdout)["findings"]
-        if finding["id"] == "prediction-off"
-    ]
-    assert [finding["subject"] for finding in off] == ["drill 20260301T030000Z-worker-down, page"]
     unwritable_args = ["audit", "--config", str(config), "--html", str(tmp_path / "no" / "page.html")]
     assert CliRunner().invoke(app, unwritable_args).exit_code == 2

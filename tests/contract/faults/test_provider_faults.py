@@ -349,16 +349,6 @@ def test_injection_that_outlasts_its_timer_is_reverted_and_fails(
     assert not is_off(api)
 
 
-def test_reset_uses_the_hetzner_action(power: HetznerPower, api: HetznerStandIn) -> None:
-    power.reset(TARGET_NODE)
-    assert not is_off(api)
-    assert power.has_server(TARGET_NODE)
-    assert "reset_server" in {
-        action.command
-        for action in client(api).servers.get_actions(not_none(client(api).servers.get_by_name(TARGET_NODE)))
-    }
-
-
 def test_revert_note_round_trips_without_token(power: HetznerPower) -> None:
     note = RevertNote("saved", "cluster", "detach", ProviderRevert(TARGET_NODE, power.attachments(TARGET_NODE)))
     path = write_note(note)

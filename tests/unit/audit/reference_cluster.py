@@ -10,7 +10,6 @@ from drkit.audit.audit_snapshot import (
     AuditSnapshot,
     BackupState,
     CertificateInfo,
-    DrillMeasurement,
     EtcdUsage,
     ReplicationLag,
     SourceBackup,
@@ -454,6 +453,5 @@ def hardened(
             places=("hetzner", "example"),
             connections=(("billing", "billing-db.example", 5432),),
         ),
-        "drills": (DrillMeasurement("20260228T030000Z-worker-down", "page", 20.0, 5.0, 22.0, 0.2),),
     }
     return snapshot(objects, project, **{**defaults, **fields})

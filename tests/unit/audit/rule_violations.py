@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from drkit.audit.audit_snapshot import CertificateInfo, DrillMeasurement, EtcdUsage, ReplicationLag, SourceBackup
+from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage, ReplicationLag, SourceBackup
 from drkit.cluster.declared_patches import CONFLICT, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.manifests.object_diff import CHANGED, FieldChange, ObjectChange
 from tests.unit.audit.cluster_changes import (
@@ -340,11 +340,4 @@ CASES = [
     ),
     Case("no-escrow", ("keys",), change_snapshot=with_backups(escrow=0)),
     Case("one-provider", ("backups",), change_snapshot=with_backups(places=("hetzner", "hetzner"))),
-    Case(
-        "prediction-off",
-        ("drill 20260301T030000Z-worker-down, page",),
-        change_snapshot=with_facts(
-            drills=(DrillMeasurement("20260301T030000Z-worker-down", "page", 20.0, 5.0, 31.0, 0.2),)
-        ),
-    ),
 ]

@@ -33,7 +33,6 @@ RULES_WITHOUT_COST = {
     "node-grace-too-short": "the rate of late heartbeats is unknown",
     "patches-drifted": "that depends on what the patch was for",
     "patches-refused": "that depends on what the patch was for",
-    "prediction-off": "what it costs is in the drill's own verdict",
     "server-takes-workloads": "the load cannot be predicted",
     "version-skew": "incompatibilities cannot be predicted",
 }

@@ -70,7 +70,6 @@ NO_PATCH: Final = {
     "backup-incomplete": _NEEDS_RERUN,
     "backup-unverified": _NEEDS_RERUN,
     "backup-never-restored": _NEEDS_RERUN,
-    "prediction-off": _NEEDS_DIAGNOSIS,
 }
 """Rules whose fix is not a patch. Every entry needs a reason."""
 INSTRUCTIONS_ONLY: Final = {
@@ -185,7 +184,6 @@ def test_every_report_format_includes_fix_commands() -> None:
     line = "hcloud load-balancer add-target --server k3s-w2 --use-private-ip k3s-lb"
     assert f"           $ {line}" in list(audit_report.render_text(report))
     assert line in audit_report.render_html(report, {})
-    assert line in audit_report.render_sarif(report)["runs"][0]["results"][0]["message"]["text"]
     assert [line] == list(
         rule_findings(hardened(change_project=balancer_targets(3)), "balancer-targets")[0].as_json()["fix"]["commands"]
     )

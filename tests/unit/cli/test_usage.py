@@ -127,11 +127,6 @@ def test_help_imports_no_library_but_typer() -> None:
     assert packages - sys.stdlib_module_names <= {"drkit", "typer", "annotated_doc", "shellingham", "typing_extensions"}
 
 
-@pytest.mark.parametrize("line", ["prune --accept-vanished=a", "schedule once a --part-will-do --patience 1h"])
-def test_former_option_names_still_work(line: str) -> None:
-    assert "/none: no such file" in CliRunner().invoke(app, f"{line} --config /none").output
-
-
 def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
     assert "/none: no such file" in CliRunner().invoke(app, "points --config /none --json show").stdout
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,7 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.state import write_durably
 from drkit.drill import history
-from drkit.drill.history import PastRun
+from tests.unit.drill.report import example
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,7 +28,8 @@ def _write_verdict(scenario: str, hour: int, outcome: str) -> Path:
     started = datetime(2026, 11, 22, hour, 45, tzinfo=UTC)
     run = history.run_name(scenario, started)
     path = history.record_path(run).with_name(f"{run}.verdict.json")
-    write_durably(path, json.dumps({"outcome": outcome, "started": started.isoformat(), "cluster": "docfast"}))
+    verdict = replace(example.passed(), run=run, scenario=scenario, outcome=outcome, started=started.isoformat())
+    write_durably(path, json.dumps(verdict.as_json()))
     return path
 
 
@@ -60,20 +62,10 @@ def test_newest_verdict_is_returned_per_scenario() -> None:
     _write_verdict("worker-down", 2, "kept")
     _write_verdict("coredns-gone", 3, "lost")
     started = "2026-11-22T04:45:00+00:00"
-    latest = history.newest_runs()
-    assert latest["worker-down"] == PastRun(
-        "20261122T044500Z-worker-down", "docfast", started, "exceeded", is_valid=True
-    )
+    latest = history.newest_verdicts()
+    assert (latest["worker-down"].run, latest["worker-down"].started) == ("20261122T044500Z-worker-down", started)
+    assert (history.newest_verdicts("docfast"), history.newest_verdicts("another")) == (latest, {})
     assert {name: run.outcome for name, run in latest.items()} == {"worker-down": "exceeded", "coredns-gone": "lost"}
-
-
-def test_invalid_run_does_not_hide_earlier_valid_run() -> None:
-    _write_verdict("worker-down", 2, "exceeded")
-    _write_verdict("worker-down", 3, "invalid")
-    corrupt = _write_verdict("worker-down", 4, "lost")
-    corrupt.write_text(json.dumps({**json.loads(corrupt.read_text()), "inconclusive": True}))
-    assert history.newest_runs()["worker-down"].outcome == "lost"
-    assert [verdict["outcome"] for verdict in history.valid_verdicts("docfast")] == ["exceeded"]
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "5", '{"outcome": 5}', "\udcff", "[" * 100_000])
@@ -82,4 +74,4 @@ def test_malformed_verdict_file_is_skipped(text: str) -> None:
     broken.write_text(text, encoding="utf-8", errors="surrogateescape")
     (broken.parent / "notes.verdict.json").write_text('{"outcome": "kept"}', encoding="utf-8")
     _write_verdict("worker-down", 2, "kept")
-    assert [past.run for past in history.newest_runs().values()] == ["20261122T024500Z-worker-down"]
+    assert [past.run for past in history.newest_verdicts().values()] == ["20261122T024500Z-worker-down"]

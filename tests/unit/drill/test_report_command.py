@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
-from xml.etree import ElementTree as ET
 
 import pytest
 from typer.testing import CliRunner
@@ -75,7 +74,6 @@ def test_exit_code_and_reports_match_verdict(
     parsed = json.loads(document)
     assert (json_code, parsed["exit_code"]) == (status, status)
     assert parsed == {**json.loads((tmp_path / f"{RUN}.verdict.json").read_text()), "files": parsed["files"]}
-    assert ET.parse(parsed["files"]["junit"]).getroot().get("errors") == ("1" if "invalid" in message else "0")  # noqa: S314 - written by this test
     assert "<!doctype html>" in (tmp_path / f"{RUN}.html").read_text().lower()
 
 
@@ -128,7 +126,6 @@ def test_trend_covers_past_runs_and_reports_unreadable_ones(tmp_path: Path) -> N
     code, output = _run_command("report", "--trend", "worker-down")
     assert (code, "4 runs: 2 passed, 1 exceeded, 1 invalid" in output) == (0, True)
     assert "skipped: 20261105T024500Z-worker-down" in output
-    assert (tmp_path / "home/drkit/drills/worker-down.trend.html").is_file()
 
 
 def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
@@ -140,7 +137,6 @@ def test_trend_excludes_other_clusters(tmp_path: Path) -> None:
     assert (trend["cluster"], trend["other_clusters"], len(trend["runs"])) == ("docfast", ["docfast-lab"], 2)
     assert (line["worst"], line["recent_runs"]) == (1.5, 2)
     assert "excluded: runs on docfast-lab" in _run_command("report", "--trend", "worker-down")[1]
-    assert "excluded: runs on docfast-lab" in (tmp_path / "home/drkit/drills/worker-down.trend.html").read_text()
 
 
 @pytest.mark.parametrize(

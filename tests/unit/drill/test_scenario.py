@@ -37,7 +37,7 @@ from drkit.drill.scenario_model import (
 )
 
 PROBES = "title: t\nprobes:\n  - {kind: sql-write, window: 15s}\n"
-FAULT = "faults: [{fault: reset, on: {node: worker}}]\n"
+FAULT = "faults: [{fault: drain, on: {node: worker}}]\n"
 MINIMAL = PROBES + FAULT
 
 
@@ -107,7 +107,7 @@ def test_fault_options_are_parsed_by_kind_into_seconds_and_bytes(tmp_path: Path)
         (MINIMAL + "steady: {for: 0}\n", "5:10: steady.for", "more than 0"),
         (MINIMAL + "suite: [Nightly]\n", "5:9: suite.0", "pattern"),
         (PROBES + "faults: [{fault: explode, on: {node: worker}}]\n", "4:11: faults.0.fault", "one of power-off"),
-        (PROBES + "faults: [{fault: reset, on: {pod: primary}}]\n", "4:30: faults.0.on.pod", "unknown key"),
+        (PROBES + "faults: [{fault: drain, on: {pod: primary}}]\n", "4:30: faults.0.on.pod", "unknown key"),
         (PROBES + "faults: [{fault: delete-pod, on: {pod: any}}]\n", "4:30: faults.0.on.labels", "every pod"),
         (PROBES + "faults: [{fault: drain, on: {node: wrker}}]\n", "4:30: faults.0.on.node", "'worker'"),
         (PROBES + "faults: [{fault: slow-network, on: {node: any}}]\n", "4:10: faults.0.options", "missing"),
@@ -175,7 +175,7 @@ def test_invalid_size_is_rejected(written: Any) -> None:
         parse_bytes(written)
 
 
-_KEYS = ["title", "probes", "faults", "kind", "http", "fault", "reset", "on", "node", "worker", "options", "hold"]
+_KEYS = ["title", "probes", "faults", "kind", "http", "fault", "drain", "on", "node", "worker", "options", "hold"]
 _VALUES: st.SearchStrategy[Any] = st.recursive(
     st.sampled_from([None, True, 0, 1.5, "15s", *_KEYS]),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(_KEYS), inner, max_size=4),
@@ -235,12 +235,9 @@ def test_shipped_scenario_has_rationale_suite_window_and_schema(name: str) -> No
 
 
 def test_shipped_scenarios_cover_fault_and_probe_kinds() -> None:
-    """The three exceptions are useful only in custom scenarios."""
+    """The two exceptions are useful only in custom scenarios."""
     scenarios = [scenario for _, scenario in load_scenarios(find_scenarios(None))]
-    assert {fault.fault for scenario in scenarios for fault in scenario.faults} == set(FAULT_KINDS) - {
-        "cordon",
-        "reset",
-    }
+    assert {fault.fault for scenario in scenarios for fault in scenario.faults} == set(FAULT_KINDS) - {"cordon"}
     assert {probe.kind for scenario in scenarios for probe in scenario.probes} == set(PROBE_KINDS) - {"tcp"}
 
 
@@ -281,11 +278,3 @@ def test_all_invalid_files_are_reported_together(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError) as refused:
         load_scenarios(find_scenarios(tmp_path / "drkit.yaml"))
     assert [Path(line.split(":")[0]).name for line in refused.value.message.splitlines()] == ["a.yaml", "b.yaml"]
-
-
-@pytest.mark.parametrize(("old", "new"), [("spared", "unaffected"), ("hit", "affected")])
-def test_old_spellings_mean_the_same(old: str, new: str) -> None:
-    def parse(key: str, via: str) -> Scenario:
-        return Scenario.model_validate(YAML().load(f"{key}: text\n" + MINIMAL.replace("15s", f"15s, via: {via}")))
-
-    assert parse("why", old) == parse("description", new)

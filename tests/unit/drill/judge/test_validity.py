@@ -203,10 +203,10 @@ def test_every_fault_must_be_confirmed() -> None:
     drill = page_drill()
     begin, *others = drill.entries()
     assert isinstance(begin, BeginEntry)
-    injections = (*begin.drill["injections"], {"fault": "reset", "target": "k3s-w2", "after": 3.0, "lasts": 1.0})
+    injections = (*begin.drill["injections"], {"fault": "drain", "target": "k3s-w2", "after": 3.0, "lasts": 1.0})
     entries = [replace(begin, drill={**begin.drill, "injections": injections}), *others]
     second = [FaultPhase(drill.fault_at + 3, 1, SENT), FaultPhase(drill.fault_at + 5, 1, REVERTED)]
-    assert judge_record([*entries, *second]).reasons == ("reset of k3s-w2 was sent and never confirmed",)
+    assert judge_record([*entries, *second]).reasons == ("drain of k3s-w2 was sent and never confirmed",)
     verdict = judge_record([*entries, *second, FaultPhase(drill.fault_at + 4, 1, CONFIRMED)])
     assert (verdict.outcome, [fault.observed for fault in verdict.faults]) == (PASSED, [13.1, 16.0])
 

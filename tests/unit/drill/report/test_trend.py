@@ -8,7 +8,6 @@ from dataclasses import replace
 from statistics import median
 from typing import TYPE_CHECKING
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,10 +16,8 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.report import trend, verdict_text
 from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
-from tests import html_checks
 from tests.unit.drill import record_builder
 from tests.unit.drill.report import example
-from tests.unit.drill.report.test_verdict_page import MEASURE
 from tests.unit.drill.report.test_verdict_text import EVIL
 
 if TYPE_CHECKING:
@@ -78,35 +75,15 @@ def test_trend_with_stand_ins_has_disclaimer() -> None:
         trend.render_trend(trend.build_trend(example.SCENARIO, verdicts))[1]
         == f"stand-ins: CloudNativePG's operator: {label}"
     )
-    assert label in trend.render_trend_page(trend.build_trend(example.SCENARIO, verdicts))
-    assert label not in trend.render_trend_page(trend.build_trend(example.SCENARIO, example.nightly_verdicts()))
+    assert label not in "".join(trend.render_trend(trend.build_trend(example.SCENARIO, example.nightly_verdicts())))
 
 
-def test_trend_page_is_self_contained_and_escaped() -> None:
-    verdicts = [*example.nightly_verdicts(), replace(example.passed(), run=EVIL, started=EVIL)]
-    series = tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdicts[-1].series)
-    html = trend.render_trend_page(
-        trend.build_trend(example.SCENARIO, [*verdicts, replace(verdicts[-1], series=series)])
+def test_trend_escapes_control_characters() -> None:
+    verdict = replace(example.passed(), run=EVIL, cluster=EVIL)
+    verdict = replace(
+        verdict, series=tuple(replace(series, probe=f"{series.probe}{EVIL}") for series in verdict.series)
     )
-    assert "\x1b" not in html
-    assert any("<script>alert(1)</script>&" in data for data in html_checks.self_contained(html).texts)
-
-
-@html_checks.browser_needed
-@pytest.mark.parametrize(("nights", "width"), [(1, 1280), (13, 820), (130, 1280)])
-def test_trend_layout_has_no_overlap_or_overflow_in_browser(tmp_path: Path, width: int, nights: int) -> None:
-    verdicts = (example.nightly_verdicts() * 10)[:nights]
-    verdicts = [
-        replace(
-            verdict, run=f"{verdict.run}-{number}", started=f"2026-{1 + number // 28:02}-{1 + number % 28:02}T02:45:00Z"
-        )
-        for number, verdict in enumerate(verdicts)
-    ]
-    layout = html_checks.evaluate_in_browser(
-        trend.render_trend_page(trend.build_trend(example.SCENARIO, verdicts)), MEASURE, width, tmp_path
-    )
-    assert layout.pop("texts") > 20
-    assert layout == {"doubled": [], "outside": [], "unseen": [], "wide": False, "cut": []}
+    assert all(line.isprintable() for line in trend.render_trend(trend.build_trend(example.SCENARIO, [verdict])))
 
 
 def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
@@ -117,10 +94,9 @@ def test_reports_are_written_privately_next_to_record(tmp_path: Path) -> None:
     assert sorted(file.name for file in tmp_path.iterdir()) == [
         f"{example.RUN}.html",
         f"{example.RUN}.jsonl",
-        f"{example.RUN}.junit.xml",
         f"{example.RUN}.verdict.json",
     ]
-    assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page, written.junit))
+    assert all(stat.S_IMODE(file.stat().st_mode) == 0o600 for file in (written.verdict, written.page))
     assert history.read_verdict(written.verdict) == verdict
     document = json.loads(json.dumps(history.verdict_json(verdict, written)))
     assert document["files"]["page"] == str(written.page)
@@ -138,11 +114,8 @@ def test_unreadable_verdict_files_are_reported_and_skipped(tmp_path: Path) -> No
     verdicts, errors = history.read_verdicts(tmp_path)
     assert len(verdicts) == 13
     assert [error.split(" has no verdict")[0] for error in errors] == ["cut.verdict.json", "odd.verdict.json"]
-    page = history.write_trend(tmp_path, trend.build_trend(example.SCENARIO, verdicts))
-    assert page.name == "worker-with-primary-down.trend.html"
-    as_json, xml = history.write_suite(tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts)))
+    as_json = history.write_suite(tmp_path, "20261122T024500Z-nightly", SuiteResult("nightly", tuple(verdicts)))
     assert json.loads(as_json.read_text(encoding="utf-8"))["exit_code"] == 22
-    assert xml.name == "20261122T024500Z-nightly.junit.xml"
 
 
 def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None:
@@ -156,9 +129,6 @@ def test_judged_record_is_reported_with_all_requirements(tmp_path: Path) -> None
         ("no acknowledged write lost", True),
         ("one primary", True),
     ]
-    xml = written.junit.read_text(encoding="utf-8")
-    assert 'name="no acknowledged write lost"' in xml
-    assert "<failure" not in xml
     assert "load balancer check 14.1 s" in written.page.read_text(encoding="utf-8")
 
 
