@@ -179,7 +179,7 @@ def handle_errors(command: Callable[P, R]) -> Callable[P, R]:
 
 
 def is_verbose() -> bool:
-    """Return whether the user asked for details, with ``--verbose`` or ``--debug``."""
+    """Return whether the user requested details, with ``--verbose`` or ``--debug``."""
     return "1" in (os.environ.get(VERBOSE_VARIABLE), os.environ.get(DEBUG_VARIABLE))
 
 
@@ -282,7 +282,7 @@ def show_json(document: dict[str, Any]) -> None:
 
 
 def write_report(path: Path, text: str) -> None:
-    """Write a report that the user asked for, with secrets masked. ``path`` may be a pipe or ``/dev/stdout``.
+    """Write a report that the user requested, with secrets masked. ``path`` may be a pipe or ``/dev/stdout``.
 
     Raises:
         UsageError: the file cannot be written.

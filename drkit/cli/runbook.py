@@ -48,7 +48,7 @@ def runbook(
     """Show recovery instructions filled in for your cluster.
 
     Without SITUATION, list the runbooks. If drkit.yaml or the vault is unavailable, the runbook is still printed and
-    says which names are examples.
+    reports which names are examples.
     """
     from drkit.audit.runbook_pages import collect_user_names, fill_page, find_page, load_pages, runbook_directory
 

@@ -354,7 +354,7 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys)}"
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
-        hint = "drkit keys export says why; fix that, and export again"
+        hint = "drkit keys export shows the reason; fix that, and export again"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
         hint = f"copy it off this machine, then delete {escrow.local_file}"

@@ -179,7 +179,7 @@ class EscrowFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class SchedulerFacts:
-    """Whether the scheduler runs on this machine, or the configuration says that the jobs run elsewhere."""
+    """Whether the scheduler runs on this machine, or the jobs are configured to run elsewhere."""
 
     running: bool
     external: bool

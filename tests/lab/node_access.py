@@ -59,9 +59,9 @@ def find_leftovers(node: Node) -> list[str]:
     """Return the datastore copies, snapshot metadata and processes that drkit left on a server."""
     script = """
     find "$1" -name '*drkit-*'
-    for each in /proc/[0-9]*; do
-        if tr '\\0' ' ' <"$each/cmdline" 2>/dev/null | grep -q 'etcd-snapshot sav[e]\\|state.db.drki[t]'; then
-            echo "$each"
+    for entry in /proc/[0-9]*; do
+        if tr '\\0' ' ' <"$entry/cmdline" 2>/dev/null | grep -q 'etcd-snapshot sav[e]\\|state.db.drki[t]'; then
+            echo "$entry"
         fi
     done
     """

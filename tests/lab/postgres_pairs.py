@@ -49,7 +49,7 @@ class PostgresPair:
 
     def processes(self, pod: str) -> list[str]:
         """Return the command lines of a pod's processes."""
-        script = "for each in /proc/[0-9]*; do tr '\\0' ' ' <$each/cmdline; echo; done 2>/dev/null; true"
+        script = "for entry in /proc/[0-9]*; do tr '\\0' ' ' <$entry/cmdline; echo; done 2>/dev/null; true"
         command = ["exec", "-n", self.namespace, pod, "-c", "postgres", "--", "sh", "-c", script]
         return kubectl(self.lab, *command).out.splitlines()
 

@@ -202,7 +202,7 @@ def _check_not_backed_up(context: RuleInput) -> Iterator[Finding]:
     for claim in context.snapshot.backups.volumes if context.snapshot.backups else ():
         yield Finding(
             f"PersistentVolumeClaim {claim}",
-            "not backed up: the data is gone if the volume is lost or its files are deleted",
+            "not backed up: the data is lost if the volume is lost or its files are deleted",
             Fix(
                 "add the volume to the backup, or store the data in a database that is backed up",
                 {"volumes": [{"claim": claim}]},

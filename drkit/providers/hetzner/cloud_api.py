@@ -104,6 +104,9 @@ class HetznerApi:
             # hcloud retries neither a lost connection nor a locked resource, and has no option for that.
             for transport in (client._client, client._client_hetzner):  # noqa: SLF001
                 transport.request = partial(self._retry, transport.request)  # type: ignore[method-assign]
+            if self._storage_boxes:
+                # hcloud would poll the Cloud API for the actions of a Storage Box.
+                client.actions = client.storage_boxes.actions  # type: ignore[assignment]  # both have get_by_id
         return client
 
     def get(self, path: str, key: str) -> RawResource | None:
@@ -203,10 +206,8 @@ class HetznerApi:
     def _started_actions(self, response: RawResource) -> list[BoundAction]:
         from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
 
-        # hcloud itself would poll the Cloud API for the actions of a Storage Box.
-        actions = self.client.storage_boxes.actions if self._storage_boxes else self.client.actions
         started = [response.get("action"), *(response.get("actions") or ()), *(response.get("next_actions") or ())]
-        return [BoundAction(actions, action) for action in started if action]
+        return [BoundAction(self.client.actions, action) for action in started if action]
 
     def _wait_for_action(self, action: BoundAction) -> None:
         from hcloud.actions import ActionException  # noqa: PLC0415 - see client

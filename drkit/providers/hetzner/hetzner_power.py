@@ -94,13 +94,14 @@ class HetznerPower:
 
     def power_on(self, server: str) -> bool:
         with parsing_responses():
-            raw = self._server(server)
+            bound = self._api.client.servers.get_by_id(self._server(server)["id"])
             self._api.wait_until(
-                f"an action on {server} is still running", lambda: not servers.list_actions(self._api, raw, "running")
+                f"an action on {server} is still running", lambda: not bound.get_actions(status=["running"])
             )
-            was_off = bool(self._server(server)["status"] != "running")
+            bound.reload()
+            was_off = bound.status != "running"
             if was_off:
-                self._api.run_action(f"/servers/{raw['id']}/actions/poweron")
+                self._api.wait_for_actions([bound.power_on()])
             return was_off
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:

@@ -10,7 +10,7 @@ import os
 import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from drkit.common.config import secrets
@@ -19,14 +19,15 @@ from drkit.common.progress import PlainReporter
 from drkit.common.text_format import format_size
 from drkit.providers import naming
 from drkit.providers.hetzner import project
-from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors, parsing_responses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from hcloud.storage_boxes import BoundStorageBoxSnapshot
+
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.providers.hetzner.cloud_api import RawResource
 
 
 _ENDPOINT = "https://api.hetzner.com/v1"
@@ -104,10 +105,8 @@ def find_storage_box(api: HetznerApi, url: str) -> StorageBox | None:
     if account is None:
         return None
     with parsing_responses():
-        for raw in api.list_all("storage_boxes"):
-            if raw["username"] == account:
-                return _parse_storage_box(raw)
-    return None
+        boxes = api.client.storage_boxes.get_all()
+        return next((_describe(box) for box in boxes if box.username == account), None)
 
 
 def require_storage_box(api: HetznerApi, url: str, setting: str) -> StorageBox:
@@ -150,29 +149,28 @@ def storage_box_for_vault(config: Config, name: str) -> tuple[HetznerApi, Storag
 
 def access_settings(api: HetznerApi, box: StorageBox, url: str) -> dict[str, bool] | None:
     """Return the access settings of the account or sub-account in ``url``, or None if it does not exist."""
-    parts, path = urlsplit(url), f"/storage_boxes/{box.id}"
+    parts = urlsplit(url)
     user = parts.username or (parts.hostname or "").partition(".")[0]
     with parsing_responses():
-        accounts = (
-            [api.get(path, "storage_box")]
-            if user == box.username
-            else api.list_unpaged(f"{path}/subaccounts", "subaccounts")
-        )
-        return next((raw["access_settings"] for raw in accounts if raw and raw["username"] == user), None)
+        main = api.client.storage_boxes.get_by_id(box.id)
+        accounts = [main] if user == box.username else main.get_subaccount_all()
+        settings = next((account.access_settings for account in accounts if account.username == user), None)
+    return None if settings is None else settings.to_payload()
 
 
-def _parse_storage_box(raw: RawResource) -> StorageBox:
+def _describe(box: Any) -> StorageBox:
+    """Copy the fields of a ``BoundStorageBox``, all of which hcloud declares as optional."""
     return StorageBox(
-        id=raw["id"],
-        name=raw["name"],
-        username=raw["username"],
-        status=raw["status"],
-        delete_protection=raw["protection"]["delete"],
-        has_snapshot_plan=raw["snapshot_plan"] is not None,
-        snapshot_limit=raw["storage_box_type"]["snapshot_limit"],
-        capacity=raw["storage_box_type"]["size"],
-        used=raw["stats"]["size"],
-        used_by_snapshots=raw["stats"]["size_snapshots"],
+        id=box.id,
+        name=box.name,
+        username=box.username,
+        status=box.status,
+        delete_protection=box.protection["delete"],
+        has_snapshot_plan=box.snapshot_plan is not None,
+        snapshot_limit=box.storage_box_type.snapshot_limit,
+        capacity=box.storage_box_type.size,
+        used=box.stats.size,
+        used_by_snapshots=box.stats.size_snapshots,
     )
 
 
@@ -207,19 +205,24 @@ def snapshot_before_pruning(config: Config, vaults: Iterable[str], now: datetime
 
 
 def _rotate_snapshots(api: HetznerApi, box: StorageBox, owner: str, now: datetime) -> None:
-    path = f"/storage_boxes/{box.id}/snapshots"
-    manual = [snapshot for snapshot in api.list_unpaged(path, "snapshots") if not snapshot["is_automatic"]]
-    own = sorted((snapshot for snapshot in manual if snapshot["labels"].get(_SNAPSHOT_LABEL) == owner), key=_created_at)
+    bound = api.client.storage_boxes.get_by_id(box.id)
+    manual = [snapshot for snapshot in bound.get_snapshot_all() if not snapshot.is_automatic]
+    own = [snapshot for snapshot in manual if (snapshot.labels or {}).get(_SNAPSHOT_LABEL) == owner]
+
+    def age(snapshot: BoundStorageBoxSnapshot) -> timedelta:
+        return now - (snapshot.created or now)
+
+    def delete(snapshot: BoundStorageBoxSnapshot) -> None:
+        with IgnoredErrors(NOT_FOUND):  # the retry of a request whose response was lost
+            api.wait_for_actions([snapshot.delete().action])
+
+    own.sort(key=lambda snapshot: -age(snapshot))
     if own and box.snapshot_limit is not None and len(manual) >= box.snapshot_limit:
         # Many runs in a row must not push out the state from before the first of them.
-        recent = sum(now - _created_at(snapshot) < _SNAPSHOT_RETENTION_AT_LIMIT for snapshot in own)
-        replaced = own.pop(-1 if recent > 1 else 0)
-        api.delete(f"{path}/{replaced['id']}")
-    api.run_action(path, {"description": "before drkit prune", "labels": {_SNAPSHOT_LABEL: owner}})
+        recent = sum(age(snapshot) < _SNAPSHOT_RETENTION_AT_LIMIT for snapshot in own)
+        delete(own.pop(-1 if recent > 1 else 0))
+    created = bound.create_snapshot(description="before drkit prune", labels={_SNAPSHOT_LABEL: owner})
+    api.wait_for_actions([created.action])
     for snapshot in own:
-        if now - _created_at(snapshot) > _SNAPSHOT_RETENTION:
-            api.delete(f"{path}/{snapshot['id']}")
-
-
-def _created_at(snapshot: RawResource) -> datetime:
-    return datetime.fromisoformat(snapshot["created"])
+        if age(snapshot) > _SNAPSHOT_RETENTION:
+            delete(snapshot)

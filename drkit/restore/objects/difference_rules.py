@@ -193,7 +193,7 @@ def _describe_refused_pods(workload: Object, running: int, list_events: Callable
     for condition in fields.items(workload, "status", "conditions"):
         if (fields.text(condition, "type"), fields.text(condition, "status")) == ("ReplicaFailure", "True"):
             return _format_reason(condition)
-    # The other controllers only record an Event, which remains after the cause is gone.
+    # The other controllers only record an Event, which remains after the cause is fixed.
     return "" if running else _find_failure(workload, {"FailedCreate"}, list_events)
 
 

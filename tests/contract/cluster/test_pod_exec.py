@@ -379,7 +379,7 @@ def run_in_pod(kube: KubeClient, pod: str, *argv: str) -> bytes:
 
 def pod_processes(kube: KubeClient, pod: str) -> list[str]:
     """Return the command lines of the pod's processes."""
-    script = "for each in /proc/[0-9]*; do tr '\\0' ' ' <$each/cmdline; echo; done 2>/dev/null; true"
+    script = "for entry in /proc/[0-9]*; do tr '\\0' ' ' <$entry/cmdline; echo; done 2>/dev/null; true"
     return run_in_pod(kube, pod, "sh", "-c", script).decode(errors="replace").splitlines()
 
 

@@ -42,7 +42,7 @@ def machine(booted: Machine) -> Iterator[Machine]:
     """Yield the machine when it is healthy, and revert leftover faults afterwards."""
     booted.wait_until_healthy()
     yield booted
-    booted.sh("for each in /run/drkit-drill/*/undo; do [ -e $each ] && sh $each; done")
+    booted.sh("for entry in /run/drkit-drill/*/undo; do [ -e $entry ] && sh $entry; done")
 
 
 @pytest.fixture

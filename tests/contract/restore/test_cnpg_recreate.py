@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 import pytest
@@ -78,13 +79,9 @@ class KillableApi(HttpApi):
 def memory_server() -> Iterator[MemoryApi]:
     """Serve a restored datastore with a CloudNativePG cluster and some unrelated objects."""
     with memory_api() as api:
-        api.resources = [*(kind.__class__(*_fields(kind), LIST_VERBS) for kind in KINDS)]
+        api.resources = [*(replace(kind, verbs=LIST_VERBS) for kind in KINDS)]
         reset_objects(api)
         yield api
-
-
-def _fields(kind: Resource) -> tuple[str, str, str, str, bool]:
-    return kind.group, kind.version, kind.plural, kind.kind, kind.namespaced
 
 
 def reset_objects(api: MemoryApi) -> None:

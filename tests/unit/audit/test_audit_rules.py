@@ -139,7 +139,7 @@ def test_empty_vault_is_not_reported_as_unverified() -> None:
 
 
 @pytest.mark.parametrize(("claim", "state"), [("data", "backed up as files only"), ("other", "not backed up")])
-def test_database_without_a_dump_says_whether_its_files_are_backed_up(claim: str, state: str) -> None:
+def test_database_without_a_dump_reports_whether_its_files_are_backed_up(claim: str, state: str) -> None:
     case = next(case for case in CASES if case.rule == "database-without-dump")
     backups = with_backups(sources=(SourceBackup(f"volumes/docfast/{claim}", 3600.0, 3600.0, None),))
     (finding,) = findings_by_rule(backups(hardened(case.objects)))[case.rule]

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import zipfile
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,9 @@ import drkit
 from drkit.cli.main import app
 from drkit.common.state import write_durably
 from drkit.drill import history, scenario_files
+from tests.unit.drill.report import example
 
-CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: reset, on: {node: worker}}]\n"
+CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: drain, on: {node: worker}}]\n"
 
 
 pytestmark = pytest.mark.usefixtures("isolated_home")
@@ -46,7 +48,7 @@ def test_shipped_scenarios_are_listed_without_configuration() -> None:
 
 def test_last_verdict_is_shown() -> None:
     run = history.run_name("worker-down", datetime(2026, 11, 22, 2, 45, tzinfo=UTC))
-    document = {"outcome": "exceeded", "started": "2026-11-22T02:45:00.000Z", "cluster": "docfast"}
+    document = replace(example.exceeded(), scenario="worker-down", started="2026-11-22T02:45:00.000Z").as_json()
     write_durably(history.drills_dir() / f"{run}.verdict.json", json.dumps(document))
     assert _scenarios_by_name()["worker-down"]["last_verdict"] == "exceeded"
     (line,) = (line for line in _run_list().splitlines() if line.startswith("worker-down "))

@@ -228,7 +228,8 @@ def test_journal_with_an_unknown_option_is_not_resumed() -> None:
 
 @pytest.mark.parametrize("given_once", [RestoreRequest(old_is_dead=True), RestoreRequest(switch_off=True)])
 def test_switch_applies_whether_given_at_the_start_or_on_resume(given_once: RestoreRequest) -> None:
-    assert given_once.resumed_with(RestoreRequest()) == given_once
+    journaled = parse_plan(RestorePlan("new-cluster", (), (), request=given_once).as_json()).request
+    assert journaled.resumed_with(RestoreRequest()) == given_once
     assert RestoreRequest(mode=ETCD).resumed_with(given_once) == replace(given_once, mode=ETCD)
 
 

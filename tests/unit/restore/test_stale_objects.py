@@ -227,7 +227,7 @@ def api_server() -> Iterator[MemoryApi]:
     """Yield an in-memory API server that contains ``OBJECTS``."""
     with memory_api() as api:
         api.resources = [
-            type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
+            replace(kind, verbs=frozenset({"list"}))
             for kind in stale_objects.CLEANUP_KINDS
             if kind is not stale_objects.POOLERS
         ]
@@ -263,10 +263,7 @@ def test_interrupted_cleanup_reaches_the_same_state() -> None:
     final_states = []
     for stop_after in range(len(operations) + 1):
         with memory_api() as api_server:
-            api_server.resources = [
-                type(kind)(kind.group, kind.version, kind.plural, kind.kind, kind.namespaced, frozenset({"list"}))
-                for kind in stale_objects.CLEANUP_KINDS
-            ]
+            api_server.resources = [replace(kind, verbs=frozenset({"list"})) for kind in stale_objects.CLEANUP_KINDS]
             for kind, objects in by_kind(*json.loads(json.dumps(OBJECTS))).items():
                 api_server.objects[kind.path] = objects
             api = connect(api_server.access)

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import socket
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import psycopg
@@ -14,7 +15,12 @@ import pytest
 from drkit.drill.probes.probe_client import RequestFailed, TunnelAddresses
 from drkit.drill.probes.probe_database import DATABASE, TABLE
 from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
-from drkit.drill.probes.sql_clients import APPLICATION_NAME, create_sql_read_client, create_sql_write_client
+from drkit.drill.probes.sql_clients import (
+    APPLICATION_NAME,
+    SqlProbeClient,
+    create_sql_read_client,
+    create_sql_write_client,
+)
 from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN
 from tests.lab.waiting import until
 from tests.unit.drill.probes.conftest import TLS_NAME
@@ -88,6 +94,27 @@ def test_write_interrupted_by_server_crash_is_unknown(probe_server: LabPostgres,
     stored = set(stored_rows(probe_server))
     assert {result.row for result in results if result.outcome == OK} <= stored
     assert stored <= {result.row for result in results if result.outcome in {OK, UNKNOWN}}
+
+
+@pytest.mark.parametrize(
+    ("sqlstate", "in_doubt"), [("25006", False), ("53100", False), ("08P01", True), ("40003", True), ("57P01", True)]
+)
+def test_only_definite_rejection_counts_as_failed_write(
+    probe_server: LabPostgres, sqlstate: str, *, in_doubt: bool
+) -> None:
+    """After a fatal error or a pooler's lost connection, the write may have been committed."""
+    statement = f"do $$ begin raise exception using errcode = '{sqlstate}'; end $$"
+    if sqlstate == "57P01":  # only the server can raise a fatal error
+        statement = "select pg_terminate_backend(pg_backend_pid()), pg_sleep(60)"
+    request = SqlRequest(probe_server.address(DATABASE), "run 1")
+
+    async def scenario() -> bool:
+        connection = await SqlProbeClient(request, NO_TUNNELS, lambda _: statement, writes=True).open()
+        with closing(connection), pytest.raises(RequestFailed, match=f"^{sqlstate} "):
+            await connection.request(0)
+        return connection.in_doubt
+
+    assert asyncio.run(scenario()) is in_doubt
 
 
 def test_write_that_times_out_after_sending_is_unknown(probe_server: LabPostgres, tmp_path: Path) -> None:
