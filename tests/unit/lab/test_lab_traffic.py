@@ -19,7 +19,8 @@ targets = st.dictionaries(hosts, addresses, max_size=5)
 checks = st.builds(routing_config.HaproxyCheck, st.integers(3, 60), st.integers(1, 3), st.integers(1, 5))
 ports = st.integers(1, 65535)
 services = st.lists(
-    st.builds(routing_config.HaproxyService, ports, ports, checks, st.booleans(), st.just(0) | ports), max_size=3
+    st.builds(routing_config.HaproxyService, ports, ports, checks, proxy=st.booleans(), check_port=st.just(0) | ports),
+    max_size=3,
 )
 
 

@@ -39,8 +39,18 @@ STAMPS = st.sampled_from(["", "2026-03-01T12:00:00Z"])
 TAINTS = st.dictionaries(st.sampled_from(["t:NoExecute", "u:NoSchedule"]), STAMPS).map(
     lambda taints: frozenset(taints.items())
 )
-NODES = st.builds(NodeView, NAMES, st.booleans(), STAMPS, TAINTS)
-PODS = st.builds(PodView, NAMES, st.sampled_from(["1", "2"]), TEXT, st.booleans(), STAMPS, TEXT, st.booleans(), STAMPS)
+NODES = st.builds(NodeView, NAMES, ready=st.booleans(), since=STAMPS, taints=TAINTS)
+PODS = st.builds(
+    PodView,
+    NAMES,
+    st.sampled_from(["1", "2"]),
+    TEXT,
+    ready=st.booleans(),
+    since=STAMPS,
+    owner=TEXT,
+    terminating=st.booleans(),
+    deleted_at=STAMPS,
+)
 ENDPOINTS = st.builds(EndpointView, NAMES, TEXT, TEXT)
 SLICES = st.builds(SliceView, NAMES, st.sampled_from(["s", "t"]), st.frozensets(ENDPOINTS, max_size=3), STAMPS)
 POSTGRES = st.builds(PostgresView, NAMES, TEXT, TEXT, TEXT, TEXT, STAMPS, STAMPS)
