@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from drkit.backup import prepare_vaults
-from drkit.common import state
+from drkit.common import process, state
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.streams import MemoryStream
@@ -219,16 +220,23 @@ def sealed_listing(vault: str, descriptor: Descriptor, seal: Seal, archive: Arch
 
 
 def seal_vaults(vaults: Iterable[str], seal_vault: Callable[[str], None], reporter: Reporter) -> dict[str, DrkitError]:
-    """Call ``seal_vault`` for every vault name, even after a failure, and return the errors by vault.
+    """Call ``seal_vault`` for all vault names in parallel, and return the errors by vault.
 
     Raises:
         BackupFailed: sealing failed in every vault.
     """
     vault_names = sorted(vaults)
     unsealed: dict[str, DrkitError] = {}
-    for name in vault_names:
+    with ThreadPoolExecutor(max(1, len(vault_names)), "seal") as pool:
         try:
-            seal_vault(name)
+            futures = {name: pool.submit(seal_vault, name) for name in vault_names}
+            wait(futures.values())
+        except KeyboardInterrupt:
+            process.stop_all()  # the pool waits for running calls
+            raise
+    for name, future in futures.items():
+        try:
+            future.result()
         except DrkitError as error:
             unsealed[name] = error
             reporter.warn(f"vault {name}: the recovery point could not be sealed there: {error.message}")

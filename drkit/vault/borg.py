@@ -74,7 +74,7 @@ def default_encryption() -> str:
 
 
 def require_creatable(url: str) -> None:
-    """Raise ``PreflightFailed`` if this user cannot create a repository at a local path."""
+    """Raise ``PreflightFailed`` if this user cannot create or write to a repository at a local path."""
     if url.startswith("ssh://"):
         return
     existing = next(path for path in (Path(url), *Path(url).parents) if os.path.lexists(path))
@@ -82,7 +82,7 @@ def require_creatable(url: str) -> None:
         raise errors.PreflightFailed(f"cannot create {url}: {existing} is not a directory", "choose another path")
     if not os.access(existing, os.W_OK | os.X_OK):
         raise errors.PreflightFailed(
-            f"cannot create {url}: no permission to write to {existing}",
+            f"cannot use {url}: no permission to write to {existing}",
             f"choose another path, or run: sudo install -d -m 700 -o {os.geteuid()} {shlex.quote(url)}",
         )
 
