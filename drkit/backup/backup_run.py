@@ -301,15 +301,15 @@ class BackupRun:
 
     def _report_shared_errors(self, *, raised: DrkitError | None = None) -> None:
         for writer in self._writers.values():
-            if (error := writer.shared_error) and error is not raised:
+            if (error := writer.error_to_report) and error is not raised:
                 self._reporter.warn(f"{error.message} ({error.hint})" if error.hint else error.message)
 
     def _raise_nothing_stored(self, entries: Sequence[SourceEntry]) -> None:
         """Raise the vault's error if no vault was usable, and ``BackupFailed`` otherwise."""
         tried = [writer for writer in self._writers.values() if writer.attempted]
-        if tried[0].fatal is not None and all(writer.unusable for writer in tried):
-            self._report_shared_errors(raised=tried[0].fatal)
-            raise tried[0].fatal
+        if tried[0].vault_error is not None and all(writer.unusable for writer in tried):
+            self._report_shared_errors(raised=tried[0].vault_error)
+            raise tried[0].vault_error
         self._report_shared_errors()
         failures = "\n".join(dict.fromkeys(f"  {entry.name}: {entry.error}" for entry in entries))
         transient = all(writer.transient for writer in self._writers.values())
@@ -330,8 +330,8 @@ class BackupRun:
     def _fail_if_vault_full(self, entry: SourceEntry) -> SourceEntry:
         """Mark an entry as failed if its vault filled up: it is never sealed, and the next run removes it."""
         writer = self._writers.get(entry.vault)
-        if entry.stored and writer is not None and writer.full and writer.fatal is not None:
-            return replace(entry, status=FAILED, error=writer.fatal.message)
+        if entry.stored and writer is not None and writer.full and writer.vault_error is not None:
+            return replace(entry, status=FAILED, error=writer.vault_error.message)
         return entry
 
     def _remove_markers(self, vaults: Iterable[str], point: str) -> None:

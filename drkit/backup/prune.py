@@ -141,8 +141,8 @@ class PruneRun:
                 for vault, names in expired_wal.items():
                     self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
-                    listed = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
-                    self._remove(state, result.removed, listed)
+                    listed_elsewhere = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
+                    self._remove(state, result.removed, listed_elsewhere)
             return [
                 replace(result, removed=[*result.removed, *expired_wal.get(result.vault, ())]) for result in results
             ]

@@ -71,9 +71,9 @@ class VaultWriter:
         self.vault = vault
         self.archives: list[str] = []
         """The archives stored so far, for a rollback."""
-        self.fatal: DrkitError | None = None
+        self.vault_error: DrkitError | None = None
         """The error that made the vault unusable for this run."""
-        self.shared_error: DrkitError | None = None
+        self.error_to_report: DrkitError | None = None
         """The error that failed all remaining sources. The run reports it once."""
         self.attempted = 0
         self.transient = True
@@ -90,12 +90,12 @@ class VaultWriter:
 
     @property
     def full(self) -> bool:
-        return isinstance(self.fatal, VaultFull)
+        return isinstance(self.vault_error, VaultFull)
 
     @property
     def unusable(self) -> bool:
         """Whether the vault itself failed on the first source."""
-        return self.fatal is not None and not self.full and self.attempted == 1
+        return self.vault_error is not None and not self.full and self.attempted == 1
 
     def prepare_first(self) -> None:
         """Start preparing the first archive in the background."""
@@ -116,7 +116,7 @@ class VaultWriter:
                 self._preparing[position].result()
                 self.attempted += 1
                 entries.append(self._store_with_retries(position))
-                if self.fatal is not None:
+                if self.vault_error is not None:
                     break
         finally:
             self._opener.shutdown()
@@ -124,7 +124,9 @@ class VaultWriter:
                 _close_unused(unused)
             self.close()
         entries += [
-            self.report_failure(source, self.fatal, "") for source in self._sources[len(entries) :] if self.fatal
+            self.report_failure(source, self.vault_error, "")
+            for source in self._sources[len(entries) :]
+            if self.vault_error
         ]
         return entries
 
@@ -171,8 +173,8 @@ class VaultWriter:
         """Warn the user of a failed source and return its descriptor entry."""
         self.transient = self.transient and error.transient
         hint = f" ({error.hint})" if error.hint else ""
-        if error is self.fatal or not started:
-            self.shared_error = error
+        if error is self.vault_error or not started:
+            self.error_to_report = error
         elif not process.is_stopping():
             self._reporter.warn(f"{self._label(source)}: {error.message}{hint}")
         return SourceEntry(
@@ -196,7 +198,7 @@ class VaultWriter:
             self.vault.prepare(self._archive_name(source), file_name=source.file_name)
 
     def _store_with_retries(self, position: int) -> SourceEntry:
-        """Store one source, and set ``fatal`` if the vault should not be tried again in this run."""
+        """Store one source, and set ``vault_error`` if the vault should not be tried again in this run."""
         source, opening = self._sources[position], self._opening.pop(position)
         started = format_timestamp(self._clock.now())
         try:
@@ -210,11 +212,11 @@ class VaultWriter:
                     self._reporter.note(f"{self._label(source)}: {error.message}; retrying")
                 process.pause(RETRY_DELAYS[attempt])
         except NoRepository as error:
-            self.fatal = missing_repository_error(self.vault, error)
-            return self.report_failure(source, self.fatal, started)
+            self.vault_error = missing_repository_error(self.vault, error)
+            return self.report_failure(source, self.vault_error, started)
         except DrkitError as error:
             if not isinstance(error, _SOURCE_ERRORS):
-                self.fatal = error
+                self.vault_error = error
             return self.report_failure(source, error, started)
         except Exception as error:  # noqa: BLE001 - a defect in one source must not keep the others from being saved
             self._reporter.warn("".join(traceback.format_exception(error)))

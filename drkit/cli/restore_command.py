@@ -182,7 +182,7 @@ class RestoreCommand:
             # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
             with suppress(NoSuchPoint):
                 self._confirmed_plan(request, planner, None)
-        physical = not (request.only or request.expires or self._target().databases_only)
+        physical = not (request.only or request.is_rehearsal or self._target().databases_only)
         with self._with_wal_recovery(request, planner, resume=resume, physical=physical):
             self._run(*self._confirmed_plan(request, planner, interrupted), planner, run)
 

@@ -141,7 +141,7 @@ def confirm_overwrite(config: Config, plan: RestorePlan, *, confirmation: str) -
     from_backup = plan.request.volumes == FROM_BACKUP
     overwrites = {MERGE_FILES: from_backup, LOAD_DUMP: from_backup or plan.mode == PARTIAL}
     sources = [step.details.source for step in plan.steps if overwrites.get(step.action)]
-    if sources and not plan.request.expires:
+    if sources and not plan.request.is_rehearsal:
         consequence = f"the backup of {', '.join(sources)} overwrites the current data on {plan.target}"
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 

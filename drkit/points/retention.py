@@ -232,14 +232,14 @@ def detect_shrinkage(
 
 def _monitored_counts(source: str, counts: Counts, ignore: Sequence[str]) -> dict[tuple[str, str], int]:
     watched = {}
-    has_exceptions = False
+    has_ignored_items = False
     for unit, items in counts.items():
         for item, count in items.items():
             if item and is_shrinkage_ignored(f"{source}:{item}", ignore):
-                has_exceptions = True
+                has_ignored_items = True
             else:
                 watched[unit, item] = count
-    if has_exceptions:
+    if has_ignored_items:
         watched.pop(("bytes", ""), None)  # the size of a dump includes the ignored tables
     watched["rows", ""] = sum(count for (unit, _), count in watched.items() if unit == "rows")
     return watched

@@ -59,6 +59,10 @@ class RestoreRequest:
     strict: bool = False
 
     @property
+    def is_rehearsal(self) -> bool:
+        return bool(self.expires)
+
+    @property
     def has_plan_options(self) -> bool:
         """Whether an option is given that determines the steps, which ``--resume`` cannot change."""
         options = (self.at, self.only, self.paths, self.volumes, self.mode, self.namespaces, self.replace, self.expires)

@@ -58,6 +58,10 @@ class CutoverSteps:
 
         ``RestoreRequest`` explains how ``--replace``, ``--switch-off`` and ``--old-is-dead`` affect this step.
 
+        The old servers are the machines of all nodes in the backup, including agents. The provider cuts their power,
+        removes them from the load balancer and detaches their volumes; it deletes nothing. This is the first step with
+        ``--replace``. Otherwise it follows the verification of the data, and a live cluster needs ``--switch-off``.
+
         Raises:
             PreflightFailed: the old cluster is alive and cannot be powered off, or its state is unknown.
             ProviderFailed: powering off a server failed.
@@ -67,7 +71,7 @@ class CutoverSteps:
             call.note("the old cluster was not checked or fenced (--old-is-dead)")
             return {"old_is_dead": True}
         # Check before powering anything off: partial fencing would leave users without any working cluster.
-        state = infra.require_old_cluster_dead(call.results)
+        state = infra.require_fenceable(call.results)
         try:
             fenced = infra.provider.fence(infra.desired)
         except ProviderFailed as error:

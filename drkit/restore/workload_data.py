@@ -144,7 +144,7 @@ class VolumeSteps:
         if self._report_missing_claim(call):
             return {"skipped": True}
         request, source = self._context.plan.request, self._context.sources[call.step.details.source]
-        prefer = FROM_BACKUP if request.expires else request.volumes  # a rehearsal's namespace is its own
+        prefer = FROM_BACKUP if request.is_rehearsal else request.volumes  # a rehearsal's namespace is its own
         with self._open(call) as directory:
             vault = self._context.vaults[source.vault]
             count, others = merge_files(directory, vault, source, request.paths or (".",), prefer=prefer)

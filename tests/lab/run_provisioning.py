@@ -82,7 +82,7 @@ def build_plan(config: Config) -> RestorePlan:
         dns=tuple(str(name) for name in target.dns),
     )
     steps = [step for step in cluster_plan.build_cluster_steps(spec) if step.action in PROVIDER_ACTIONS]
-    marks = [step for step in steps if step.action == cluster_plan.MARK]
+    marks = [step for step in steps if step.action == cluster_plan.MARK_MACHINE]
     serve_steps = [
         Step(f"serve {mark.details_as(NodeDetails).name}", "serve", "", (mark.id,), mark.details) for mark in marks
     ]

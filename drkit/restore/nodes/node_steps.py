@@ -298,7 +298,7 @@ class NodeSteps:
         resumed, refused = cluster_api.resume_workloads(self._admin_api.api(call))
         for workload in refused:
             call.partial(workload.name, reason=f"still suspended: {workload.reason}", retry=workload.command)
-        if self._context.plan.request.expires:
+        if self._context.plan.request.is_rehearsal:
             # The user's manifest files may contain objects that a rehearsal excludes. The rest is already applied.
             return {"resumed": resumed}
         for name, planned in self._machines.planned.items():

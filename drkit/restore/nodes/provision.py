@@ -157,7 +157,7 @@ class Infrastructure:
                 "delete the remaining resources with --destroy, then restore again without --resume",
             )
 
-    def require_old_cluster_dead(
+    def require_fenceable(
         self, results: Mapping[str, Mapping[str, Any]], *, must_be_off: bool = False
     ) -> old_cluster.OldClusterState:
         """Check that the old cluster is dead or may be powered off, and return the evidence.
@@ -187,7 +187,7 @@ class ProvisionSteps:
         return {
             cluster_plan.NETWORK: StepAction(self.network, always_run=True),
             cluster_plan.PROVISION: StepAction(self.server),
-            cluster_plan.MARK: StepAction(self.mark),
+            cluster_plan.MARK_MACHINE: StepAction(self.mark),
         }
 
     def preflight(self, restore_id: str, *, results: Mapping[str, Mapping[str, Any]] | None = None) -> None:
@@ -212,7 +212,7 @@ class ProvisionSteps:
         if not (infra.request.old_is_dead or infra.desired.expires):
             # In all other cases the fence step powers the old servers off in time.
             must_be_off = not infra.desired.replace and balancer is not None and balancer.managed_by_cluster
-            infra.require_old_cluster_dead(results or {}, must_be_off=must_be_off)
+            infra.require_fenceable(results or {}, must_be_off=must_be_off)
 
     def _check_existing_hosts(self, restore_id: str) -> None:
         infra = self._infra

@@ -386,7 +386,7 @@ def report_comparison(
 
 def _retry_command(context: RestoreContext, entry: ObjectEntry) -> str:
     plan = context.plan
-    if plan.request.expires or plan.request.namespaces:
+    if plan.request.is_rehearsal or plan.request.namespaces:
         return "fix the cause and repeat the restore"
     point = next((source.point for source in plan.sources if source.source == MANIFESTS_SOURCE), "latest")
     accept = [] if context.sources[MANIFESTS_SOURCE].ok else ["--accept-incomplete"]

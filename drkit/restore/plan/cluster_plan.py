@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 NETWORK = "network"
 PROVISION = "server"
-MARK = "mark"
+MARK_MACHINE = "mark"
 K3S = "k3s"
 FILES = "files"
 DATASTORE = "datastore"
@@ -101,7 +101,7 @@ _DATABASE_CATEGORIES = {
     database_plan.VERIFY: "verification",
 }
 _ACTIONS_BY_CATEGORY = {
-    "machines": (NETWORK, PROVISION, MARK),
+    "machines": (NETWORK, PROVISION, MARK_MACHINE),
     "cluster": (K3S, FILES, DATASTORE, FIRST_START, REMOVE_STALE_OBJECTS, START, JOIN, LABELS, CHECK_API),
     "objects": (APPLY, OWNERS, RESUME_WORKLOADS, PATCHES),
     "data": (POSTGRES, LOAD_VOLUME, MERGE_FILES, REATTACH, LOAD_DUMP),
@@ -145,22 +145,22 @@ class _StepBuilder:
     def build(self) -> tuple[Step, ...]:
         spec = self._spec
         # The old servers' names can be reused only once those servers are off.
-        fenced = self._add_fence(()) if self._request.replace else ()
+        fence_steps = self._add_fence(()) if self._request.replace else ()
         ready: tuple[str, ...] = ()
         if spec.mode != PARTIAL:
-            ready = self._add_nodes(fenced)
+            ready = self._add_nodes(fence_steps)
         elif spec.manifests is not None or spec.clusters or spec.volumes or spec.dumps:
             ready = (self._add(CHECK_API, "check that the API server responds"),)
         applies = spec.mode != ETCD and spec.manifests is not None
         if applies:
             ready = (self._add_apply(ready),)
-        verified = (*self._add_databases(ready), *self._add_volumes(ready, fenced=False))
-        verified += self._add_dumps((*ready, *verified), fenced=False)
+        verified = (*self._add_databases(ready), *self._add_volumes(ready, after_fence=False))
+        verified += self._add_dumps((*ready, *verified), after_fence=False)
         if applies or (spec.mode == ETCD and spec.clusters):
             title = "restore owner references, so that operators recognize their objects"
             verified = (self._add(OWNERS, title, (*ready, *verified)),)
         if spec.mode != PARTIAL:
-            self._add_cutover(ready, verified, fenced)
+            self._add_cutover(ready, verified, fence_steps)
         return tuple(self._steps)
 
     def _add(
@@ -170,31 +170,31 @@ class _StepBuilder:
         self._steps.append(step)
         return step.id
 
-    def _add_nodes(self, fenced: tuple[str, ...]) -> tuple[str, ...]:
+    def _add_nodes(self, fence_steps: tuple[str, ...]) -> tuple[str, ...]:
         spec = self._spec
-        prepared = self._add_machines(fenced)
+        prepared = self._add_machines(fence_steps)
         first = self._add_first_server(spec.servers[0].name, prepared)
         last = self._add_joins(spec.servers[1:], SERVER, (first,), prepared)
         joined = self._add_joins(spec.agents, AGENT, last, prepared)
         title = "restore labels and taints that only the API can set"
         return (self._add(LABELS, title, joined),)
 
-    def _add_machines(self, fenced: tuple[str, ...]) -> Mapping[str, tuple[str, ...]]:
+    def _add_machines(self, fence_steps: tuple[str, ...]) -> Mapping[str, tuple[str, ...]]:
         """Return, for each machine, the steps that must finish before k3s starts on it."""
-        spec, before = self._spec, fenced
+        spec, before = self._spec, fence_steps
         title = "wait for SSH and pin the host key"
         if spec.provider != SSH:
             network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
-            before = (self._add(NETWORK, network_title, fenced),)
+            before = (self._add(NETWORK, network_title, fence_steps),)
             title = f"create or adopt the server; {title}"
         for name, details in self._nodes.items():
             self._add(PROVISION, title, before, name, details)
         for name, details in self._nodes.items():
             title = "claim the machine for this restore; fails if k3s has run on it"
-            self._add(MARK, title, (f"{PROVISION} {name}",), name, details)
+            self._add(MARK_MACHINE, title, (f"{PROVISION} {name}",), name, details)
         for name, details in self._nodes.items():
             title = f"install k3s {spec.version or 'of the same version'} without starting it"
-            self._add(K3S, title, (f"{MARK} {name}",), name, details)
+            self._add(K3S, title, (f"{MARK_MACHINE} {name}",), name, details)
         for _, machine in spec.machines:
             self._add_files(machine)
         return {name: (f"{FILES} {name}",) for name in self._nodes}
@@ -204,7 +204,7 @@ class _StepBuilder:
         token = "rewritten" if fresh else "token, rewritten"
         title = f"copy {token} configuration, registries, environment files and custom manifests"
         # Every node's configuration may refer to the new address of any other node.
-        marked = (f"{MARK} {other.name}" for _, other in self._spec.machines)
+        marked = (f"{MARK_MACHINE} {other.name}" for _, other in self._spec.machines)
         # k3s's installer removes the service's unit and environment, tokens included, and writes its own.
         needs = (*marked, f"{K3S} {machine.name}")
         details = self._nodes[machine.name]
@@ -278,10 +278,10 @@ class _StepBuilder:
             last_ids.append(added[-1].id)
         return tuple(last_ids)
 
-    def _add_dumps(self, before: tuple[str, ...], *, fenced: bool) -> tuple[str, ...]:
+    def _add_dumps(self, before: tuple[str, ...], *, after_fence: bool) -> tuple[str, ...]:
         added: dict[str, DumpSpec] = {}
         for dump in sorted(self._spec.dumps, key=lambda dump: dump.stage):
-            if fenced == (dump.needs_fence and self._spec.mode != PARTIAL):
+            if after_fence == (dump.needs_fence and self._spec.mode != PARTIAL):
                 details = DumpDetails(workload=dump.workload, source=dump.archive.source, size=dump.archive.size)
                 title, name = f"load the dump in a pod of {dump.workload}", dump.archive.source.partition("/")[2]
                 # One at a time for each workload, because a load may restart its pod.
@@ -301,12 +301,12 @@ class _StepBuilder:
             title = "take over Hetzner volumes: " + ", ".join(f"{volume.handle} ({volume.claim})" for volume in volumes)
             details = ReattachDetails(ids=tuple(int(volume.handle) for volume in volumes))
             before += (self._add(REATTACH, title, before, details=details),)
-        before += self._add_volumes(before, fenced=True)
-        return before + self._add_dumps(before, fenced=True)
+        before += self._add_volumes(before, after_fence=True)
+        return before + self._add_dumps(before, after_fence=True)
 
-    def _add_volumes(self, ready: tuple[str, ...], *, fenced: bool) -> tuple[str, ...]:
+    def _add_volumes(self, ready: tuple[str, ...], *, after_fence: bool) -> tuple[str, ...]:
         last_ids = []
-        for volume in (volume for volume in self._spec.volumes if volume.survived == fenced):
+        for volume in (volume for volume in self._spec.volumes if volume.survived == after_fence):
             details = VolumeDetails(
                 claim=volume.claim,
                 node=volume.node,
@@ -353,16 +353,16 @@ class _StepBuilder:
             return (self._add(FENCE, "skip fencing (--old-is-dead)", needs),)
         return (self._add(FENCE, "check that the old cluster is dead, or power it off", needs),)
 
-    def _add_cutover(self, ready: tuple[str, ...], verified: tuple[str, ...], fenced: tuple[str, ...]) -> None:
+    def _add_cutover(self, ready: tuple[str, ...], verified: tuple[str, ...], fence_steps: tuple[str, ...]) -> None:
         """Add the steps that resume workloads and admit traffic: after all verification, and DNS last."""
         spec = self._spec
         before = (*ready, *verified)
-        if not self._request.expires:
+        if not self._request.is_rehearsal:
             # A rehearsal runs next to the live cluster and must not fence it.
-            before = (*before, *fenced) if fenced else self._add_fence(before)
+            before = (*before, *fence_steps) if fence_steps else self._add_fence(before)
         before = self._add_fenced_data(before)
         title = "resume suspended applications, poolers and CronJobs"
-        if self._request.expires:
+        if self._request.is_rehearsal:
             title = (
                 f"resume applications and poolers, but not CronJobs; the rehearsal expires at {self._request.expires}"
             )

@@ -196,7 +196,7 @@ def choose_mode(kinds: set[str], request: RestoreRequest) -> str:
     possible = [mode for mode, kind in ((ETCD, "datastore"), (MANIFESTS, "manifests")) if kind in kinds]
     if request.objects and MANIFESTS in possible:
         possible.remove(MANIFESTS)
-    if request.expires and ETCD in possible:
+    if request.is_rehearsal and ETCD in possible:
         _reject_etcd_rehearsal(request)
         possible.remove(ETCD)
     if request.only and not possible:
@@ -332,7 +332,7 @@ class VolumePlanner:
         return f"{self._renamed.get(namespace, namespace)}/{rest}"
 
     def _should_reuse(self, volume: NetworkVolume, restored_clusters: Collection[str]) -> bool:
-        is_copy = self._request.expires or self._target.provider == LAB
+        is_copy = self._request.is_rehearsal or self._target.provider == LAB
         if is_copy or any(name in volume.driver for name in NODE_STORAGE):
             return False
         if volume.cnpg and (self._mode == MANIFESTS or volume.cnpg in restored_clusters):
@@ -408,7 +408,7 @@ class VolumePlanner:
         elif static := [claim for claim in claims if self._has_no_replacement(claim)]:
             self._skip(source, f"nothing provisions a replacement for the volume of {static[0]}")
             self._plan.empty += static
-        elif self._request.expires and not preset.name:
+        elif self._request.is_rehearsal and not preset.name:
             self._skip(source, "in a rehearsal, its restore command could write to a live system")
         else:
             self._plan.dumps.append(

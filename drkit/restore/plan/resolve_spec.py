@@ -87,7 +87,7 @@ class _Resolver:
         request, target, is_full = self._request, self._target, self._mode != PARTIAL
         # A rehearsal gets no traffic and changes nothing that belongs to the live cluster.
         takes_traffic = is_full and not request.expires
-        if request.expires:
+        if request.is_rehearsal:
             self._check_rehearsal()
         datastore = self._datastore() if self._mode == ETCD else None
         servers, agents = self._machines() if is_full else ((), ())

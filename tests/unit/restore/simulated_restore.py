@@ -129,7 +129,7 @@ class Restored:
     def steps(self) -> list[str]:
         """The step ids, excluding steps that are the same for every cluster layout."""
         same = {
-            cluster_plan.MARK,
+            cluster_plan.MARK_MACHINE,
             cluster_plan.K3S,
             cluster_plan.FENCE,
             cluster_plan.RESUME_WORKLOADS,
