@@ -90,7 +90,7 @@ def _print_summary(terminal: Terminal, steps: list[Step], leftovers: Leftovers, 
     terminal.table(rows, right_aligned=(2,))
     passed = status == 0 and leftovers.is_clean
     verdict = "all steps passed" if passed else "the demo FAILED"
-    terminal.line(f"{verdict} in {seconds:.1f} s", "green" if passed else "red")
+    terminal.line(f"{verdict} in {seconds:.1f} s", "bold" if passed else "red")
     return status or int(not leftovers.is_clean)
 
 

@@ -60,7 +60,7 @@ def verify(demo: ClusterDemo) -> None:
     """Restore into a scratch server and compare fingerprints."""
     with demo.step("Verify by restoring") as step:
         demo.drkit("verify", "--deep")
-        step.result = "all fingerprints match"
+        step.result = "table contents match the dumps"
 
 
 def rehearse(demo: ClusterDemo) -> None:

@@ -74,7 +74,7 @@ class Demo(Generic[S]):
         """Copy an HTML report to a directory that survives the cleanup, and print its path."""
         REPORT_DIRECTORY.mkdir(exist_ok=True)
         shutil.copyfile(page, REPORT_DIRECTORY / name)
-        self.terminal.line(f"HTML report: {REPORT_DIRECTORY / name}", "green")
+        self.terminal.line(f"HTML report: {REPORT_DIRECTORY / name}", "bold")
 
     def drkit(self, *arguments: str, expected: int = 0, tolerated: Collection[int] = ()) -> float:
         """Print and run a drkit command, and return its duration in seconds.
@@ -94,5 +94,5 @@ class Demo(Generic[S]):
         if status != expected and status not in tolerated:
             raise StepFailed(f"`{command}` exited with code {status}, expected {expected}")
         if expected:
-            self.terminal.line(f"exit code {status}, as expected", "green")
+            self.terminal.line(f"exit code {status}, as expected", "bold")
         return seconds

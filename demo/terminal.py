@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-_STYLES = {"bold": "1", "dim": "2", "red": "1;31", "green": "32", "cyan": "36"}
+_STYLES = {"bold": "1", "red": "1;31"}
+"""Faint text, green, cyan and yellow are hard to read on a light background, and blue is on a dark one."""
 
 
 class Terminal:
@@ -32,18 +33,18 @@ class Terminal:
     def command(self, text: str) -> None:
         """Print a command that is about to run."""
         self.line()
-        self.line(self._styled(f"$ {text}", "cyan"))
+        self.line(self._styled(f"$ {text}", "bold"))
 
     def listing(self, text: str) -> None:
-        """Print a file's content, indented and dimmed."""
+        """Print a file's content, indented."""
         for line in text.splitlines():
-            self.line(f"    {line}", "dim")
+            self.line(f"    {line}")
 
     def table(self, rows: Sequence[Sequence[str]], right_aligned: Sequence[int] = ()) -> None:
         """Print a table with aligned columns.
 
         Args:
-            rows: the header, then the data. ``ok`` and ``FAILED`` in the first column are colored.
+            rows: the header, then the data. ``FAILED`` in the first column is colored.
             right_aligned: the indexes of right-aligned columns.
         """
         widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
@@ -52,10 +53,8 @@ class Terminal:
                 cell.rjust(width) if column in right_aligned else cell.ljust(width)
                 for column, (cell, width) in enumerate(zip(row, widths, strict=True))
             ]
-            style = "dim" if number == 0 else {"ok": "green", "FAILED": "red"}.get(row[0], "")
-            cells[0] = self._styled(cells[0], style)
-            rest = "  ".join(cells[1:]).rstrip()
-            self.line("  " + cells[0] + "  " + (self._styled(rest, "dim") if number == 0 else rest))
+            cells[0] = self._styled(cells[0], "red" if row[0] == "FAILED" else "")
+            self.line("  " + "  ".join(cells).rstrip(), "" if number else "bold")
 
     def _styled(self, text: str, style: str) -> str:
         return f"\x1b[{_STYLES[style]}m{text}\x1b[0m" if self._colored and style else text

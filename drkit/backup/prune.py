@@ -169,7 +169,7 @@ class PruneRun:
             point = catalog.find(point_id)
             if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(
-                    f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
+                    f"cannot drop {point.id}: an interrupted restore needs it", "drkit status shows how to finish it"
                 )
             _require_dispensable(point, catalog.points, selection.expected_sources(self._config))
             self._snapshot_storage_boxes(states)

@@ -18,6 +18,7 @@ from drkit.cli.common import (
     is_verbose,
     print_lines,
     print_table,
+    read_own_config,
     reporter,
     require_cluster_name,
     show_json,
@@ -61,9 +62,7 @@ def backup(
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster or database as a signed recovery point."""
-    from drkit.common.config.loader import find_config, load_config
-
-    config = load_config(find_config(config_file))
+    config, _ = read_own_config(config_file, claim_name=True)
     if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
         raise UsageError("expected either --final or --reopen, for everything or for databases")
     if reopen:

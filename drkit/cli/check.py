@@ -14,6 +14,7 @@ from drkit.cli.common import (
     indent_lines,
     is_verbose,
     print_lines,
+    read_own_config,
     show_json,
 )
 from drkit.common.redaction import mask
@@ -53,10 +54,8 @@ def check(
     and skipped checks do not affect it.
     """
     from drkit.cli.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
-    from drkit.common.config.loader import find_config, load_config
 
-    file = find_config(config_file)
-    config = load_config(file)
+    config, file = read_own_config(config_file)
     if accept_host_key:
         accepted = accept_vault_host_keys(config, accept_host_key)
         if as_json:

@@ -20,7 +20,7 @@ import typer
 from drkit.cli.completion import cache_names
 from drkit.common.errors import EXIT_CODES, DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.redaction import mask, mask_credentials, mask_document
-from drkit.common.text_format import fit_table, printable, printable_lines, wrap_line
+from drkit.common.text_format import fit_table, printable, printable_lines, wrap_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -107,20 +107,34 @@ class CommandSetup:
         return listing.from_vault(from_vault) if from_vault else listing
 
 
-def set_up(config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None) -> CommandSetup:
+def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tuple[Config, Path]:
+    """Return the configuration and its file, for a command that uses the records under ``cluster.name``."""
+    from drkit.common.config.loader import find_config, load_config
+    from drkit.common.config.setup_names import require_own_name
+
+    file = find_config(config_file)
+    config = load_config(file)
+    require_own_name(config, file, claim=claim_name)
+    return config, file
+
+
+def set_up(
+    config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None, uses_records: bool = False
+) -> CommandSetup:
     """Load the configuration and the trusted keys, and open the vaults.
 
     Args:
         config_file: None searches the default locations.
         pruning: whether to use each vault's ``prune_key``.
         lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
+        uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
     """
     from drkit.common.config.loader import find_config, load_config
     from drkit.points.signing import load_verifier
     from drkit.vault.borg import open_vaults
 
     file = find_config(config_file)
-    config = load_config(file)
+    config = read_own_config(file)[0] if uses_records else load_config(file)
     if lock_wait is not None:
         capped = {
             name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
@@ -271,9 +285,9 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
         progress.JsonLog().emit(progress.LogLevel.ERROR, message, code=code, hint=hint or None)
         return
     progress.buffer_message(f"{prefix}{message}")
-    print(printable_lines(mask(f"{prefix}{message}")), file=sys.stderr)
+    print_notice(f"{prefix}{message}")
     if hint:
-        print(printable_lines(mask(f"hint: {hint}")), file=sys.stderr)
+        print_notice(f"hint: {hint}")
 
 
 def show_json(document: dict[str, Any]) -> None:
@@ -304,7 +318,17 @@ def print_lines(lines: Iterable[str]) -> None:
     # Details include wide tables and commands to copy.
     width = sys.maxsize if is_verbose() else _output_width()
     for line in printable_lines(mask("\n".join(lines))).splitlines():
-        print("\n".join(wrap_line(line, width, len(line) - len(line.lstrip()) + 2)))
+        print(wrap_text(line, width))
+
+
+def print_notice(text: str) -> None:
+    """Print to stderr with secrets masked. Only a terminal gets wrapped lines, whatever $COLUMNS says."""
+    width = sys.maxsize
+    if sys.stderr.isatty():
+        # Not shutil's function, which asks stdout: that may be a pipe.
+        columns = os.environ.get("COLUMNS", "")
+        width = (int(columns) if columns.isdecimal() else os.get_terminal_size(sys.stderr.fileno()).columns) or width
+    print(wrap_text(printable_lines(mask(text)), width), file=sys.stderr)
 
 
 def _output_width() -> int:
@@ -332,7 +356,7 @@ def require_cluster_name(cluster: str, *, confirmation: str, consequence: str) -
     answer = confirmation
     if not answer and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
         # On stderr, because stdout is reserved for the --json document.
-        print(printable(consequence), file=sys.stderr)
+        print_notice(printable(consequence))
         print(f"type the cluster's name ({cluster}) to continue: ", end="", file=sys.stderr, flush=True)
         answer = sys.stdin.readline().strip()
     if not answer:

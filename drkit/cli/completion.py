@@ -1,4 +1,4 @@
-"""Shell completion of recovery points, sources, targets, vaults and scenarios.
+"""Shell completion of recovery points, sources, targets, vaults, jobs, modes, runbooks and scenarios.
 
 Pressing Tab never opens a vault or fetches a secret. Points and sources are those that the last command saw.
 """
@@ -57,6 +57,22 @@ def complete_vaults(ctx: typer.Context) -> list[str]:
     """Return the configured vaults."""
     config = _load_config(ctx)
     return _safe_names(config.vaults if config else ())
+
+
+def complete_jobs(ctx: typer.Context) -> list[str]:
+    """Return the jobs that ``schedule once`` can run."""
+    from drkit.schedule.jobs import configured_jobs, find_job
+
+    config = _load_config(ctx)
+    if config is None:
+        return []
+    jobs = (*configured_jobs(config, Path()), find_job(config, Path(), "backup"))
+    return _safe_names(job.name for job in jobs if job)
+
+
+def complete_modes() -> list[str]:
+    """Return the modes of a cluster's restore."""
+    return ["etcd", "manifests"]
 
 
 def complete_scenarios(ctx: typer.Context) -> list[str]:

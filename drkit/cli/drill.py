@@ -16,6 +16,7 @@ from drkit.cli.common import (
     is_verbose,
     print_lines,
     print_table,
+    read_own_config,
     reporter,
     show_json,
 )
@@ -160,6 +161,7 @@ def run(
     scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
     with reporter() as progress:
         runner = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
+        read_own_config(path)  # verdicts are recorded under the name
         if plan:
             _show_plans(*runner.plan(scenarios), as_json=as_json)
             return

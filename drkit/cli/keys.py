@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, JsonOption, exit_codes_help, handle_errors, reporter, show_json
+from drkit.cli.common import (
+    ConfigOption,
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    read_own_config,
+    reporter,
+    show_json,
+)
 from drkit.cli.completion import complete_vaults
 from drkit.common.text_format import printable
 
@@ -59,11 +67,10 @@ def export(
     """
     from drkit.backup.escrow import export_bundle
     from drkit.common.clock import SystemClock
-    from drkit.common.config.loader import find_config, load_config
 
-    file = find_config(config_file)
+    config, file = read_own_config(config_file)
     if to is None and paper_copy is None:
-        to = export_bundle.default_bundle_path(load_config(file))
+        to = export_bundle.default_bundle_path(config)
     result = export_bundle.export_escrow(file, to, paper_copy, SystemClock().now())
     if as_json:
         show_json(result.as_json())
@@ -93,17 +100,15 @@ def check(
     """
     from drkit.backup.escrow import export_bundle
     from drkit.backup.escrow.open_bundle import decrypt_bundle, verify_bundle
-    from drkit.common.config.loader import find_config, load_config, read_config_text
+    from drkit.common.config.loader import read_config_text
     from drkit.common.errors import UsageError
 
     if identity is None:
-        file = find_config(config_file)
-        _report_escrow_status(
-            export_bundle.compare_escrow(load_config(file), read_config_text(file)), bundle, as_json=as_json
-        )
+        config, file = read_own_config(config_file)
+        _report_escrow_status(export_bundle.compare_escrow(config, read_config_text(file)), bundle, as_json=as_json)
         return
     if bundle is None:
-        last = export_bundle.read_export_record(load_config(find_config(config_file)).cluster.name)
+        last = export_bundle.read_export_record(read_own_config(config_file)[0].cluster.name)
         if last is None:
             raise UsageError("no export is recorded on this machine", "specify the bundle: --bundle FILE")
         bundle = Path(last.file)

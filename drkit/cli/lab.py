@@ -206,7 +206,9 @@ def run_rehearsal(
 
 
 def _print_rehearsal(document: dict[str, Any]) -> None:
-    verdict = "fingerprints match"
+    from drkit.restore.engine.report_output import describe_match
+
+    verdict = describe_match(document["compared"])
     if differing := document["differing_objects"]:
         verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"
     print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")

@@ -36,7 +36,7 @@ app = typer.Typer(
     name="drkit",
     help="Backup, disaster recovery and high-availability drills for small k3s clusters and PostgreSQL."
     " Start with: drkit init",
-    epilog=exit_codes_help(),
+    epilog=f"{exit_codes_help()}. Each command's --help lists its other codes.",
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,

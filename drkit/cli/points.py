@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from drkit.cli.common import CommandSetup
     from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import Descriptor
+    from drkit.points.descriptor import Descriptor, Verification
     from drkit.points.diff import PointDifference
     from drkit.points.point import Point, SourceCopies
 
@@ -124,13 +124,19 @@ def _print_list(catalog: Catalog) -> None:
     rows = []
     for point in catalog.points:
         unverified = "partial" if point.verification_times() else "no"
-        verified = f"{point.verified.level} {point.verified.at[:10]}" if point.verified else unverified
+        verified = _describe_verification(point.verified) if point.verified else unverified
         intact = point.complete_sources
         count = f"{len(intact)} of {len(point.sources)}"
         total_size = format_size(sum(source.size for source in intact))
         condition = f"{describe_state(point)}, SHRANK" if point.shrinkage else describe_state(point)
         rows.append([point.id, condition, count, total_size, verified])
     print_table(["POINT (UTC)", "STATE", "SOURCES", "SIZE", "VERIFIED"], rows)
+
+
+def _describe_verification(verification: Verification) -> str:
+    from drkit.points.descriptor import RESTORED
+
+    return f"{verification.at[:10]} ({'test restore' if verification.level == RESTORED else verification.level})"
 
 
 def describe_state(point: Point) -> str:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from drkit.cli.common import ConfigOption, ConfirmOption, JsonOption, exit_codes_help, handle_errors, set_up
-from drkit.cli.completion import complete_points, complete_sources, complete_targets, complete_vaults
+from drkit.cli.completion import complete_modes, complete_points, complete_sources, complete_targets, complete_vaults
 
 
 def add_to(app: typer.Typer) -> None:
@@ -42,7 +42,12 @@ def restore(
     ] = "",
     mode: Annotated[
         str,
-        typer.Option("--mode", metavar="MODE", help="etcd keeps the cluster's identity; manifests creates a new one."),
+        typer.Option(
+            "--mode",
+            metavar="MODE",
+            autocompletion=complete_modes,
+            help="etcd keeps the cluster's identity; manifests creates a new one.",
+        ),
     ] = "",
     only: Annotated[
         list[str] | None,

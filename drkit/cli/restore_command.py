@@ -159,7 +159,7 @@ class RestoreCommand:
             return
         print_lines(report_output.format_plan(plan, forecast, brief=not is_verbose()))
         if missing:
-            print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
+            print_lines(["", f"NOT READY, the restore would be refused: {missing}"])
 
     def _missing_settings(self, plan: RestorePlan, planner: RestorePlanner) -> str:
         """Describe the target settings that are missing to create servers, or return an empty string."""
@@ -322,8 +322,11 @@ class RestoreCommand:
         if self._as_json:
             show_json({**report.as_json(), "report": str(report_path(report))})
             return
-        for line in report_output.format_report(report, brief=not is_verbose()):
-            print(mask(line))
+        lines = report_output.format_report(report, brief=not is_verbose())
+        if report.unrestored:
+            print(mask("\n".join(lines)))  # its SQL statements must stay on one line
+        else:
+            print_lines(lines)
 
 
 def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSource]) -> list[str]:

@@ -16,11 +16,14 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_notice,
     print_table,
+    read_own_config,
     reporter,
     set_up,
     show_json,
 )
+from drkit.cli.completion import complete_jobs
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -61,7 +64,11 @@ def schedule() -> None:
 def once(
     name: Annotated[
         str,
-        typer.Argument(metavar="JOB", help="A job from `schedule show`, or `backup` to back up everything."),
+        typer.Argument(
+            metavar="JOB",
+            autocompletion=complete_jobs,
+            help="A job from `schedule show`, or `backup` to back up everything.",
+        ),
     ],
     retry_for: Annotated[
         str,
@@ -303,7 +310,7 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     config, _ = _load_jobs(config_file)
     for name in config.unscheduled_vaults:
-        typer.echo(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule", err=True)
+        print_notice(f"warning: {_UNSCHEDULED_WARNING.format(name)}: add vaults.{name}.schedule")
     command = (*process.DRKIT_ARGV, "schedule", "run", "--config", str(find_config(config_file).resolve()))
     installation = daemon.Installation(
         getpass.getuser(), command, state.state_dir(), state.cache_dir(), daemon.writable_paths(config)
@@ -330,10 +337,8 @@ def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ..
 
 
 def _read_config(config_file: Path | None) -> tuple[Config, Path]:
-    from drkit.common.config.loader import find_config, load_config
-
-    file = find_config(config_file).resolve()
-    return load_config(file), file
+    config, file = read_own_config(config_file)
+    return config, file.resolve()
 
 
 def add_cronjobs_to(app: typer.Typer) -> None:

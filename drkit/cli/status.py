@@ -52,7 +52,7 @@ def status(
     """
     from drkit.monitor import status_report
 
-    result, vault_error = read_cluster_status(set_up(config_file))
+    result, vault_error = read_cluster_status(set_up(config_file, uses_records=True))
     if html is not None:
         write_report(html, status_report.render_status_html(result))
     if vault_error is not None:
@@ -93,7 +93,7 @@ def metrics(
 
     if serve is not None and (textfile is not None or push or as_json):
         raise UsageError("--serve cannot be combined with --textfile, --push or --json")
-    setup = set_up(config_file, lock_wait=_LOCK_SECONDS)
+    setup = set_up(config_file, lock_wait=_LOCK_SECONDS, uses_records=True)
     if serve is not None:
         _serve_metrics(setup, address, serve, every)
         return
@@ -142,7 +142,7 @@ def notify(
     from drkit.common.clock import SystemClock
     from drkit.monitor.notifier import Notifier
 
-    setup = set_up(config_file)
+    setup = set_up(config_file, uses_records=True)
     with reporter() as progress:
         notifier = Notifier(setup.config, SystemClock(), progress)
         message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(setup)[0])

@@ -78,7 +78,7 @@ def verify(
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
-    setup = set_up(config_file)
+    setup = set_up(config_file, uses_records=True)
     with reporter() as progress:
         verification = VerifyRun(
             setup.config, setup.vaults, setup.verifier, SystemClock(), progress, from_vault=from_vault

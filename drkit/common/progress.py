@@ -24,7 +24,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 from drkit.common import state
 from drkit.common.clock import SystemClock, format_timestamp_ms
 from drkit.common.redaction import mask, mask_credentials, mask_document
-from drkit.common.text_format import format_size, printable_lines, wrap_line
+from drkit.common.text_format import format_size, printable_lines, wrap_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -294,7 +294,6 @@ class TerminalReporter:
             TimeElapsedColumn,
             TransferSpeedColumn,
         )
-        from rich.theme import Theme  # noqa: PLC0415 - slow import
 
         self._progress = Progress(
             TextColumn("{task.description}"),
@@ -302,7 +301,8 @@ class TerminalReporter:
             DownloadColumn(),
             TransferSpeedColumn(),
             TimeElapsedColumn(),
-            console=Console(stderr=True, theme=Theme({"progress.elapsed": "none", "progress.data.speed": "none"})),
+            # rich's colors assume a dark background. Only the terminal's own text color is readable on every one.
+            console=Console(stderr=True, no_color=True),
         )
         self._progress.start()
         return self
@@ -339,8 +339,8 @@ class TerminalReporter:
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
         buffer_message(text)
-        lines = [part for line in printable_lines(mask(text)).split("\n") for part in wrap_line(line, console.width, 2)]
-        console.print("\n".join(lines), soft_wrap=True, style=style or None, markup=False, highlight=False)
+        wrapped = wrap_text(printable_lines(mask(text)), console.width)
+        console.print(wrapped, soft_wrap=True, style=style or None, markup=False, highlight=False)
 
 
 class _Bar:

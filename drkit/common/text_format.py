@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import textwrap
+import re
 from html import escape
 from typing import TYPE_CHECKING
 
@@ -11,6 +11,22 @@ if TYPE_CHECKING:
 
 
 _MIN_WRAPPED_COLUMN = 24
+_COMMAND_START = r"""
+    (?: drkit[ ](?:audit|backup|check|cronjobs|drill|harden|init|keys|lab|metrics|notify|points|prune|restore|runbook
+                  |schedule|status|support-bundle|vault|verify)\b
+      | (?:kubectl|hcloud|etcdctl|etcdutl|ssh-keygen|ssh-add|systemctl|journalctl|sudo|chmod|usermod|rm|mv|pipx)[ ]
+      | (?:age|df|docker|ssh)[ ]- | export[ ]\w+= | (?<=run:[ ])\S | (?<=or:[ ])alter[ ] )
+"""
+_UNBREAKABLE = re.compile(
+    rf"""
+      [(]?{_COMMAND_START} (?: '[^']*' | "[^"]*" | (?![;,][ ]). )* [;,]?   # a command, up to the end of its clause
+    | \S+:[ ][\[{{].*[\]}}]\S*                                             # a setting in YAML's flow style
+    | [(]?`[^`]+`\S*
+    | --[\w-]+[ ][^\s-]\S*                                               # an option with its value
+    | \S+
+    """,
+    re.VERBOSE,
+)
 
 
 def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -38,9 +54,26 @@ def fit_table(headings: Sequence[str], rows: Sequence[Sequence[str]], width: int
 
 
 def wrap_line(line: str, width: int, indent: int) -> list[str]:
-    """Wrap a line at spaces only, so that names and paths can be copied. Indent the continuation lines."""
-    parts = textwrap.wrap(line, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
-    return parts or [""]
+    """Wrap a line at spaces, and indent the continuation lines.
+
+    Names, paths, settings and commands stay on one line so that they can be copied, even if that line is too long.
+    """
+    if len(line) <= width:
+        return [line.rstrip()]
+    lines, end = [""], 0
+    for match in _UNBREAKABLE.finditer(line):
+        gap, piece, end = line[end : match.start()], match[0].rstrip(), match.end()
+        if not lines[-1] or len(lines[-1] + gap + piece) <= width:
+            lines[-1] += gap + piece
+        else:
+            lines.append(" " * min(indent, max(width - len(piece), 2)) + piece)
+    return lines
+
+
+def wrap_text(text: str, width: int) -> str:
+    """Wrap each line of ``text``, and indent its continuation by two more spaces than the line itself."""
+    wrapped = (wrap_line(line, width, len(line) - len(line.lstrip()) + 2) for line in text.split("\n"))
+    return "\n".join(part for parts in wrapped for part in parts)
 
 
 def printable_lines(text: str) -> str:

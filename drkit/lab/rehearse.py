@@ -51,7 +51,17 @@ _SETTLE_SECONDS = 120.0
 _HTTP_TIMEOUT_SECONDS = 8.0
 _RETRY_SECONDS = 0.5
 _HTTP_PORT = 80
-_REPORT_KEYS = ("rto_seconds", "point", "report", "critical_path", "notes", "warnings", "steps", "differing_objects")
+_REPORT_KEYS = (
+    "rto_seconds",
+    "point",
+    "report",
+    "critical_path",
+    "notes",
+    "warnings",
+    "steps",
+    "differing_objects",
+    "compared",
+)
 """The parts of the restore's report that the rehearsal's report repeats."""
 
 

@@ -211,12 +211,12 @@ def _apply_selectors(
     chosen = sorted(chosen, key=lambda choice: choice.source.name)
     for selector in only:
         if not any(matches_selector(choice.source, selector) for choice in chosen):
+            if similar := [choice.source.name for choice in chosen if choice.source.name.endswith(f"/{selector}")]:
+                raise NoSuchPoint(f"no source is named {selector}", f"did you mean --only {similar[0]}?")
             available = ", ".join(choice.source.name for choice in chosen) or "nothing"
             options = " ".join(
                 f"--only {choice.source.name}" for choice in omitted if matches_selector(choice.source, selector)
             )
-            if similar := [choice.source.name for choice in chosen if choice.source.name.endswith(f"/{selector}")]:
-                raise NoSuchPoint(f"no source is named {selector}", f"did you mean --only {similar[0]}?")
             raise NoSuchPoint(
                 f"no complete backup of {selector} {scope} (available: {available})",
                 f"to restore removed sources: {options}" if options else "list them: drkit points show",

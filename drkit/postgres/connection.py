@@ -109,9 +109,22 @@ class Dsn:
             parameters["password"] = self.password
         parameters["application_name"] = self.application
         parameters["client_encoding"] = "UTF8"
-        connection = psycopg.connect(autocommit=True, **parameters)
+        try:
+            connection = psycopg.connect(autocommit=True, **parameters)
+        except psycopg.OperationalError as error:
+            error.args = (_distinct_reasons(str(error)),)
+            raise
         connection.prepare_threshold = None  # works through any pooler that is in session mode
         return connection
+
+
+def _distinct_reasons(message: str) -> str:
+    """Return each reason once. libpq reports one for each address of the host, both with and without TLS."""
+    reasons: dict[str, str] = {}
+    for line in message.splitlines():
+        if not line.startswith("Multiple connection attempts failed"):
+            reasons.setdefault(line.rpartition("failed: ")[2], line)
+    return "\n".join(reasons.values())
 
 
 def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:

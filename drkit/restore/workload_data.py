@@ -29,7 +29,7 @@ from drkit.points.archive_reader import ArchiveSubset, ChecksumReader, list_volu
 from drkit.restore.blocked_data import CONTINUE_HINT, may_omit_data, refusal_lookup
 from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.restore_report import UNVERIFIED
+from drkit.restore.engine.restore_report import COMPARED, UNVERIFIED
 from drkit.restore.engine.step_graph import DumpDetails, VolumeDetails
 from drkit.restore.nodes.server_access import node_successors
 from drkit.restore.objects.suspend_workloads import resume_patch
@@ -161,7 +161,7 @@ class VolumeSteps:
         with self._open(call) as directory:
             actual = list_volume(directory.node, directory.path)
         if actual.digest == source.details["digest"]:
-            return {"files": actual.files, "bytes": actual.size}
+            return {"files": actual.files, "bytes": actual.size, COMPARED: ["volume files"]}
         # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
         with self._context.vaults[source.vault].open(source.archive) as reader:
             expected = volume_archive.list_archive(ChecksumReader(reader, source))
@@ -412,7 +412,8 @@ class CommandSteps:
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
             api.delete(path, uid=pod.pod["metadata"]["uid"])
-        return {pod.preset.unit: sum(actual.values()), **({UNVERIFIED: source.name} if missing else {})}
+        outcome = {UNVERIFIED: source.name} if missing else {COMPARED: [f"counts of {pod.preset.unit}"]}
+        return {pod.preset.unit: sum(actual.values()), **outcome}
 
     def _source_config(self, call: StepCall, source: SourceEntry) -> CommandSourceConfig:
         """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""

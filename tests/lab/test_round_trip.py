@@ -142,9 +142,9 @@ def test_restore_writes_private_reports_and_gives_the_next_plan_estimates(
     result = site.run("restore", "--to", "spare", "--json")
     page = Path(result.json()["report"])
     assert f"report: {page}" in result.err
-    assert "all fingerprints match" in page.read_text()
+    assert "Restored; row counts match the backup" in page.read_text()
     assert json.loads(page.with_suffix(".json").read_text())["restore"] == page.stem
-    assert page.with_suffix(".txt").read_text().splitlines()[-1].endswith("all fingerprints match")
+    assert page.with_suffix(".txt").read_text().splitlines()[-1].endswith("; row counts match the backup")
     reports = list(page.parent.iterdir())
     assert len(reports) == 3
     assert all(file.stat().st_mode & 0o077 == 0 and site.postgres.password not in file.read_text() for file in reports)

@@ -214,7 +214,7 @@ def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLa
     status, plan, result = run_runbook(runbook_lab, "every-server-lost")
     assert "datastore" in status
     assert "server-1" in plan
-    assert "all fingerprints match" in result
+    assert result.endswith("; Kubernetes objects and row counts match the backup\n")
     until(runbook_lab.serves_all_documents, 120, 1)
     refused = finish(runbook_lab.shell(runbook_lab.blocks("revert-cutover")[0].text))
     assert refused.status == 14, refused

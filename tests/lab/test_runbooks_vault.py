@@ -45,7 +45,7 @@ def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
     verified, listing, restored = site.run_runbook(pages()["verification-failed"])
     assert f"FAIL  point {newest['id']}" in verified.out
     assert older["id"] in listing.out
-    assert "all fingerprints match" in restored.out
+    assert "; row counts match the backup" in restored.out
     with site.connect(target) as connection:
         assert connection.execute("select count(*) > 0 from customer").fetchone() == (True,)
 
@@ -64,7 +64,7 @@ def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
         assert "may not create it" in site.run_block(refused).err
         with site.connect("postgres") as server:
             server.execute("alter role bare superuser")
-        assert "all fingerprints match" in site.run_block(retry).out
+        assert "; row counts match the backup" in site.run_block(retry).out
     finally:
         with site.connect("postgres") as server:
             server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))
@@ -78,4 +78,4 @@ def test_external_database_is_restored_without_kubectl(
     site.write({"shop": small_database}, extra_yaml=page.settings[0])
     site.environment["SPARE_DSN"] = site.postgres.address(absent_database())
     site.run("backup")
-    assert "all fingerprints match" in site.run_runbook(page)[0].out
+    assert "; row counts match the backup" in site.run_runbook(page)[0].out

@@ -284,7 +284,8 @@ def _read_identities(file: Path) -> list[pyrage.x25519.Identity | pyrage.ssh.Ide
         raise ConfigurationError(f"--identity {file}: cannot be read: {error.strerror}") from None
     if is_encrypted(text):
         raise ConfigurationError(
-            f"--identity {file} is encrypted itself", f"age -d {file} | drkit keys … --identity /dev/stdin"
+            f"--identity {file} is encrypted itself",
+            f"pipe `age -d {file}` into this command, with --identity /dev/stdin",
         )
     try:
         if b"PRIVATE KEY-----" in text:

@@ -23,7 +23,7 @@ from drkit.cli.setup.discover import (
 )
 from drkit.common import process, state
 from drkit.common.errors import ConfigurationError, UsageError
-from drkit.common.text_format import printable
+from drkit.common.text_format import printable, wrap_line
 from drkit.points.archive_names import slug
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 SCHEMA_FILE = "drkit.schema.json"
 
 _MAX_NAME_LENGTH = 63
-_COMMENT_COLUMN = 56
+_WIDTH, _COMMENT_COLUMN = 80, 24
 _TOKEN = f"{{env: {TOKEN_VARIABLE}}}"
 
 _PLAIN_SCALAR = re.compile(r"[A-Za-z/~][A-Za-z0-9._/-]*")
@@ -45,6 +45,17 @@ _YAML_KEYWORDS = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false",
 _ESCAPES = {'"': '\\"', "\\": "\\\\"}
 _ONE_BYTE, _TWO_BYTES = 0xFF, 0xFFFF
 _SURROGATES = range(0xD800, 0xE000)
+
+_CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
+_CREDENTIALS_NOTE = (
+    "Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
+    " Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
+)
+_AUTHORIZED_KEYS_NOTE = (
+    "Add the lines of vaults.authorized_keys to .ssh/authorized_keys on the Storage Box. They restrict each key to"
+    " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
+    " delete all backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
+)
 
 _RANDOM_BYTES = 32
 _STORAGE_BOX_PORT = 23
@@ -68,7 +79,12 @@ def render_config(discovery: DiscoveredCluster) -> str:
 
 
 def _line(text: str, comment: str) -> str:
-    return f"{text.ljust(_COMMENT_COLUMN)}  {yaml_comment(comment)}"
+    """Return a setting with its comment: beside it if both fit on one line, otherwise above it."""
+    line = f"{text.ljust(_COMMENT_COLUMN)}  # {_one_line(comment)}"
+    if len(line) <= _WIDTH:
+        return line
+    setting = text.removeprefix("# ")
+    return f"{yaml_comment(comment, len(setting) - len(setting.lstrip()))}\n{text}"
 
 
 def _disabled(text: str, comment: str) -> str:
@@ -82,7 +98,8 @@ def _flow_list(names: Iterable[object]) -> str:
 def _header(discovery: DiscoveredCluster) -> Iterator[str]:
     yield f"# yaml-language-server: $schema={SCHEMA_FILE}"
     yield "# drkit configuration, written by `drkit init`. Test it with `drkit check`."
-    yield "# Refer to secrets as {file: PATH} (relative to this file, mode 0600), {env: NAME} or {command: COMMAND}."
+    yield "# Refer to secrets as {file: PATH} (relative to this file, mode 0600),"
+    yield "# {env: NAME} or {command: COMMAND}."
     if discovery.missing:
         yield "#"
         yield "# Not found:"
@@ -111,7 +128,7 @@ def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
         yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
     agents = [node for node in discovery.machines if not node.is_server]
     for node in agents:
-        yield "  " + yaml_comment(f"agent {node.name} at {node.address}: {node.ssh_error or 'SSH works'}")
+        yield yaml_comment(f"agent {node.name} at {node.address}: {node.ssh_error or 'SSH works'}", 2)
     if discovery.project is not None:
         yield _line(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
     else:
@@ -133,20 +150,17 @@ def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
     remote = (address or PLACEHOLDER_VAULT_URL).startswith("ssh://")
     yield _line("vaults:", "where backups are stored")
     if not address:
-        yield "  # CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
-    yield "  # Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
-    yield "  # Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
+        yield yaml_comment(_CHANGE_VAULTS_NOTE, 2)
+    yield yaml_comment(_CREDENTIALS_NOTE, 2)
     if remote:
-        yield "  # Add the lines of vaults.authorized_keys to .ssh/authorized_keys on the Storage Box. Their form:"
-        yield '  #   restrict,command="borg-1.4 serve --append-only --restrict-to-repository PATH" PUBLIC_KEY'
-        yield "  # Do not use install-ssh-key: its block ---- BEGIN SSH2 PUBLIC KEY ---- lets the key delete all"
-        yield "  # backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
+        yield yaml_comment(_AUTHORIZED_KEYS_NOTE, 2)
     base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
     cluster = _vault_settings(base, "cluster", "0 3 * * *")
     if discovery.kubeconfig is not None or discovery.machines:
         yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", cluster, remote=remote)
     elif not discovery.database:
-        yield _disabled(f"  cluster: {{{', '.join(cluster)}}}", "needed once you set cluster.kubeconfig")
+        yield _disabled("  cluster:", "needed once you set cluster.kubeconfig")
+        yield from (f"#     {setting}" for setting in cluster)
     yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases", "0 */6 * * *"), remote=remote)
 
 
@@ -180,11 +194,11 @@ def _signing_section() -> Iterator[str]:
 
 def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
     if discovery.postgres:
-        yield "# All databases of all CloudNativePG clusters are backed up automatically. Found so far:"
+        yield "# All databases of all CloudNativePG clusters are backed up. Found so far:"
     for cluster in discovery.postgres:
         description = f"{cluster.name}: {', '.join(cluster.databases)}" if cluster.databases else cluster.name
         yield yaml_comment(f"- {description}")
-    yield _line("databases:", "databases outside the cluster, and options for those inside")
+    yield _line("databases:", "those outside the cluster; options for those inside")
     if discovery.database:
         entry = f"name: {yaml_scalar(discovery.database)}, dsn: {{file: {yaml_scalar(dsn_file(discovery.database))}}}"
         yield _line(f"  - {{{entry}}}", "the file has the connection string")
@@ -241,7 +255,7 @@ def _is_cnpg(name: str) -> bool:
 
 def _escrow_section() -> Iterator[str]:
     yield _line("escrow:", "encrypted copy of all keys: `drkit keys export`")
-    yield _line("  recipients: []", "SSH or age public keys; keep the private key elsewhere")
+    yield _line("  recipients: []", "SSH or age public keys; keep private keys elsewhere")
 
 
 def _notify_section() -> Iterator[str]:
@@ -316,9 +330,14 @@ def _escape(character: str) -> str:
     return f"\\u{code:04x}" if code <= _TWO_BYTES else f"\\U{code:08x}"
 
 
-def yaml_comment(text: str) -> str:
-    """Format text as a single-line YAML comment."""
-    return "# " + printable(" ".join(text.split()))
+def yaml_comment(text: str, indent: int = 0) -> str:
+    """Format text as a YAML comment, wrapped to 80 columns."""
+    prefix = " " * indent + "# "
+    return "\n".join(prefix + line for line in wrap_line(_one_line(text), _WIDTH - len(prefix), 0))
+
+
+def _one_line(text: str) -> str:
+    return printable(" ".join(text.split()))
 
 
 def write_config(path: Path, text: str, *, force: bool) -> None:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
 PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
 AUTHORIZED_KEYS_FILE = "vaults.authorized_keys"
-PLACEHOLDER_VAULT_URL = "ssh://u000000-sub1@u000000-sub1.your-storagebox.de:23/./drkit"
+PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
 
 _API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_seconds=10.0, attempts=1)
 _LOGIN_SECONDS = 20.0

@@ -13,7 +13,7 @@ import typer
 from pydantic import ValidationError
 
 from drkit.cli.backup import backup
-from drkit.cli.common import print_lines, reporter, show_json
+from drkit.cli.common import print_lines, print_notice, reporter, show_json
 from drkit.cli.setup import config_file, create_storage_box
 from drkit.cli.setup.discover import (
     AUTHORIZED_KEYS_FILE,
@@ -26,9 +26,10 @@ from drkit.cli.verify import verify
 from drkit.common import state
 from drkit.common.config.model import config_schema
 from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
+from drkit.common.config.setup_names import find_name_owner
 from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
-from drkit.common.redaction import mask, register_secret
-from drkit.common.text_format import printable, printable_lines
+from drkit.common.redaction import register_secret
+from drkit.common.text_format import printable
 from drkit.postgres.connection import Dsn, parse_dsn
 from drkit.providers.hetzner.storage_box import connect
 from drkit.vault.borg import require_creatable
@@ -65,13 +66,9 @@ def run_init(request: InitRequest) -> None:
         discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
     else:
         discovery = discover_cluster(options)
-    # Without a kubeconfig, the list of what was not found matters only to a user who has a cluster.
-    asks_first = request.interactive and not discovery.kubeconfig
-    if not (request.as_json or asks_first):
-        _print_discovery(discovery)
     discovery, dsn = _choose_database(request, discovery)
-    if asks_first:
-        _print_discovery(discovery)
+    if not request.as_json:
+        _print_discovery(discovery)  # after the question: what a cluster lacks is of no use to a user who has none
     discovery = _choose_name_and_vault(request, discovery)
     try:
         discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
@@ -90,22 +87,19 @@ def run_init(request: InitRequest) -> None:
 
 def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
     """Return the setup and, if it is for one database without a cluster, a tested connection string."""
-    if not discovery.database and not (
-        request.interactive
-        and not discovery.machines
-        and typer.confirm("No cluster was found. Back up one PostgreSQL database?", default=True)
-    ):
+    if not discovery.database and not _wants_one_database(request, discovery):
         return discovery, ""
     text = os.environ.get(_DSN_VARIABLE, "").strip()
     while True:
         if not text and request.interactive:
-            text = typer.prompt(f"Connection string, not shown ({_DSN_FORM})", hide_input=True).strip()
+            print("Leave the password out: drkit asks for it without showing it.")
+            text = typer.prompt(f"Connection string ({_DSN_FORM.replace(':PASSWORD', '')})").strip()
         try:
-            dsn = _test_connection(text)
+            dsn, text = _test_connection(text, ask_password=request.interactive)
         except DrkitError as error:
             if not request.interactive:
                 raise
-            print(printable_lines(mask(error.message)), file=sys.stderr)
+            print_notice(error.message)
             text = ""
         else:
             reporter().note(f"connected to {dsn.display_name}")
@@ -113,8 +107,20 @@ def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tupl
             return DiscoveredCluster(discovery.name, vault=discovery.vault, database=name), text
 
 
-def _test_connection(text: str) -> Dsn:
+def _wants_one_database(request: InitRequest, discovery: DiscoveredCluster) -> bool:
+    if not request.interactive or discovery.machines:
+        return False
+    # With a kubeconfig, the user probably has a cluster that cannot be reached.
+    found = f"no nodes through {discovery.kubeconfig}" if discovery.kubeconfig else "no cluster"
+    return typer.confirm(
+        printable(f"Found {found}. Back up one PostgreSQL database?"), default=not discovery.kubeconfig
+    )
+
+
+def _test_connection(text: str, *, ask_password: bool) -> tuple[Dsn, str]:
+    """Return a connection string that works, parsed and as text. It includes a password that was asked for."""
     import psycopg
+    from psycopg.conninfo import make_conninfo
 
     hint = f"export {_DSN_VARIABLE}={_DSN_FORM}"
     if not text:
@@ -123,8 +129,11 @@ def _test_connection(text: str) -> Dsn:
     try:
         dsn.connect().close()
     except psycopg.Error as error:
+        if ask_password and "no password supplied" in str(error):
+            password = register_secret(typer.prompt("Password (not shown)", hide_input=True))
+            return _test_connection(make_conninfo(text, password=password), ask_password=False)
         raise ConfigurationError(f"cannot connect to {dsn.display_name}: {error}", hint) from error
-    return dsn
+    return dsn, text
 
 
 def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -> DiscoveredCluster:
@@ -134,6 +143,9 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
         return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
     if not discovery.name:
         name = typer.prompt("Name for these backups", default=name)
+        while owner := find_name_owner(name, besides=request.to):
+            print_notice(f"{owner[0]} already uses the name {name} on this machine")
+            name = typer.prompt("Another name")
     while not (vault or request.storage_box):
         print("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
         answer = typer.prompt("Store them in", default=directory)
@@ -141,7 +153,7 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
             location = _vault_location(answer.strip())
             require_creatable(location)
         except (UsageError, PreflightFailed) as error:
-            print(printable_lines(f"{error.message}\n{error.hint}".strip()), file=sys.stderr)
+            print_notice(f"{error.message}\n{error.hint}".strip())
         else:
             vault = location
     return replace(discovery, name=name, vault=vault)

@@ -21,6 +21,7 @@ from drkit.restore.databases.staging_database import application_name
 from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
 from drkit.restore.engine import journal
 from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.restore_report import COMPARED, ROW_COUNTS, TABLE_CHECKSUMS
 from drkit.restore.engine.step_graph import DatabaseDetails, RolesDetails
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
@@ -175,7 +176,7 @@ def _warn(call: StepCall, database: TargetDatabase, warnings: Sequence[str]) -> 
         call.warn(f"{database.destination.database}: {warning}")
 
 
-def _verify(call: StepCall, database: TargetDatabase) -> None:
+def _verify(call: StepCall, database: TargetDatabase) -> dict[str, Any]:
     fingerprint = database.source.details["fingerprint"]
     # The journal masks secrets, even inside names.
     results = (call.results.get(step, {}) for step in call.step.needs)
@@ -184,8 +185,10 @@ def _verify(call: StepCall, database: TargetDatabase) -> None:
     missing = {name: reported[mask(name)] for name in names if mask(name) in reported}
     _warn(call, database, load_and_verify.verify_database(database, missing))
     has_checksums = any("checksum" in table for table in fingerprint["tables"].values())
-    compared = "row counts and checksums" if has_checksums and not any(missing.values()) else "row counts"
+    by_content = has_checksums and not any(missing.values())
+    compared = "row counts and checksums" if by_content else "row counts"
     call.note(f"{database.destination.database}: {compared} of the restored tables match the backup")
+    return {COMPARED: [ROW_COUNTS, TABLE_CHECKSUMS] if by_content else [ROW_COUNTS]}
 
 
 def _build_actions(

@@ -142,7 +142,7 @@ def _require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], 
         reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
         raise RestoreFailed(
             f"{server.display_name}: PostgreSQL refused {reasons}",
-            "to restore everything else despite --strict: drkit restore … --resume --accept-incomplete",
+            "to restore everything else despite --strict, add --accept-incomplete when you continue",
         )
 
 

@@ -110,9 +110,7 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
         )
     sessions = describe_sessions(session, staging)
     action = f"close the sessions {sessions}" if sessions else "remove its replication slots and prepared transactions"
-    return TargetNotEmpty(
-        f"{server.display_name}: the staging database is in use: {error}", f"{action}, then: drkit restore … --resume"
-    )
+    return TargetNotEmpty(f"{server.display_name}: the staging database is in use: {error}", action)
 
 
 def mark_unverified(session: SqlSession) -> None:
@@ -184,7 +182,7 @@ def rename_staging(session: SqlSession, server: DatabaseServer) -> None:
         raise TargetNotEmpty(
             f"{server.display_name} was created by another client during "
             f"the restore; the restored data is in {staging}",
-            "drop or rename the conflicting database, then: drkit restore … --resume",
+            "drop or rename the conflicting database",
         ) from error
 
 
@@ -248,6 +246,5 @@ def in_use_hint(session: SqlSession, server: DatabaseServer) -> str:
     return (
         f"wait for the other restore to finish; its sessions in {server.database} are "
         f"{describe_sessions(session, server) or 'not visible'}. "
-        "If it was interrupted, wait for them to time out or run: select pg_terminate_backend(…). "
-        "Then: drkit restore … --resume"
+        "If it was interrupted, wait for them to time out or run: select pg_terminate_backend(PID)"
     )

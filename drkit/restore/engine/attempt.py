@@ -117,7 +117,7 @@ def _add_resume_hint(plan: RestorePlan) -> Iterator[None]:
     except KeyboardInterrupt:
         raise Interrupted("interrupted; all running steps have stopped", resume_hint(plan)) from None
     except DrkitError as error:
-        if "--resume" not in error.hint:
+        if "without --resume" not in error.hint:
             error.hint = "\n".join(filter(None, (error.hint, resume_hint(plan))))
         raise
     except OSError as error:

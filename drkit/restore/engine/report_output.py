@@ -15,7 +15,7 @@ from drkit.points import archive_names
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from drkit.restore.engine.restore_report import RestoreEstimate, RestoreReport, StepReport
     from drkit.restore.engine.step_graph import RestorePlan
@@ -358,7 +358,13 @@ def _format_comparison(report: RestoreReport) -> str:
         "Kubernetes objects that differ from the backup": report.differing_objects,
     }
     problems = ", ".join(f"{label}: {count}" for label, count in counts.items() if count)
-    return f"{problems}, see the warnings" if problems else "all fingerprints match"
+    return f"{problems}, see the warnings" if problems else describe_match(report.compared)
+
+
+def describe_match(compared: Sequence[str]) -> str:
+    """Return the sentence that names what a restore found equal to the backup."""
+    *others, last = compared or ["archive checksums"]
+    return f"{', '.join(others)}{' and ' if others else ''}{last} match the backup"
 
 
 def report_path(report: RestoreReport) -> Path:

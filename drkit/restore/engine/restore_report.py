@@ -25,6 +25,9 @@ KILLED = "killed"
 """The status of an attempt or step that ended without recording one."""
 DIFFERING_OBJECTS = "differing_objects"
 """The key under which a step's result counts the Kubernetes objects that differ from the backup."""
+COMPARED = "compared"
+"""The key under which a step's result lists what it found equal to the backup, such as ``ROW_COUNTS``."""
+ROW_COUNTS, TABLE_CHECKSUMS = "row counts", "table checksums"
 UNVERIFIED = "unverified"
 """The key under which a step's result names a source that it restored, but could not verify against the backup."""
 
@@ -112,6 +115,7 @@ class RestoreReport:
     unrestored: tuple[UnrestoredItem, ...] = ()
     differing_objects: int = 0
     unverified: tuple[str, ...] = ()
+    compared: tuple[str, ...] = ()
 
     @property
     def verified(self) -> bool:
@@ -141,6 +145,7 @@ class RestoreReport:
             "partial": [asdict(item) for item in self.unrestored],
             "differing_objects": self.differing_objects,
             "unverified": list(self.unverified),
+            "compared": list(self.compared),
             "rto_seconds": self.seconds,
             "roles_created": list(self.roles_created),
             "warnings": list(self.warnings),
@@ -194,7 +199,19 @@ def build_report(plan: RestorePlan, history: RestoreHistory, restore_id: str) ->
             *(result[UNVERIFIED] for result in history.results.values() if UNVERIFIED in result),
         ),
         differing_objects=sum(result.get(DIFFERING_OBJECTS, 0) for result in history.results.values()),
+        compared=_list_compared(list(history.results.values())),
     )
+
+
+def _list_compared(results: Sequence[Mapping[str, Any]]) -> tuple[str, ...]:
+    """Return what was compared. Table checksums count only if every database has them."""
+    by_step = [result.get(COMPARED, ()) for result in results]
+    compared = {item for items in by_step for item in items}
+    if any(ROW_COUNTS in items and TABLE_CHECKSUMS not in items for items in by_step):
+        compared.discard(TABLE_CHECKSUMS)
+    if any(DIFFERING_OBJECTS in result for result in results):
+        compared.add("Kubernetes objects")
+    return tuple(sorted(compared))
 
 
 def _split_by_attempt(history: RestoreHistory) -> list[list[dict[str, Any]]]:

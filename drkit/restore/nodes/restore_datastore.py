@@ -261,7 +261,6 @@ def external_etcd_commands(settings: K3sSettings, snapshot: str) -> str:
     tls_files = {"cacert": settings.cafile, "cert": settings.certfile, "key": settings.keyfile}
     options = [f"--{option}={path}" for option, path in tls_files.items() if path]
     lines.append("  " + " ".join(["etcdctl", *options, f"--endpoints={','.join(endpoints)}", "endpoint health"]))
-    lines.append("Then: drkit restore … --resume")
     return "\n".join(lines)
 
 

@@ -60,13 +60,18 @@ def converse(site: Site, answers: list[tuple[str, str]]) -> str:
 def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     site: Site, small_database: str, absent_database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address = site.postgres.address(small_database)
-    answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), (f"[{small_database}]", "")]
+    address = re.sub(r":[^:]*@", "@", site.postgres.address(small_database))
+    answers = [("one PostgreSQL", ""), ("Connection", "typo"), ("Connection", address), ("Password", "mistyped")]
+    answers += [("Connection", address), ("Password", site.postgres.password), (f"[{small_database}]", "")]
     places = [("Store", "me@host:dir"), ("Store", "/dev/null/backups"), ("Store", "")]
     screen = converse(site, [*answers, *places, ("first backup", "")])
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "everything is intact" in screen
-    assert address not in screen + site.config.read_text()
+    assert address in screen, "the user sees the connection string while typing it"
+    assert site.postgres.password not in screen + site.config.read_text()
+    (error,) = re.findall(r"(?s)cannot connect.*?\n(?=Leave)", screen)
+    assert error.count("FATAL") == 1
+    assert max(map(len, error.splitlines())) <= 80
     assert not re.search(r"\x1b\[(\d+;)?3\d[;m]", screen), "NO_COLOR is set"
     assert list(load_config(site.config).vaults) == ["databases"]
 
@@ -78,6 +83,8 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
     plan, restored = drkit("restore", "--to", "spare", "--plan"), drkit("restore", "--to", "spare")
     assert "STEP" not in restored.stdout
+    assert restored.stdout.endswith("; row counts match the backup\n")
+    assert "(test restore)" in drkit("points").stdout
     assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
     unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=15)
     assert f"did you mean --only database/{small_database}?" in unprefixed.stderr
@@ -97,6 +104,32 @@ def test_directory_that_cannot_be_created_fails_the_check_and_the_backup(
         output = " ".join(drkit(command, expect=16).output.split())
         assert "no permission to write to /proc/sys" in output
         assert "sudo install -d" in output
+
+
+def test_second_setup_with_the_same_name_is_refused(
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
+    drkit("init", "--database", "shop")
+    drkit("init", "--database", "shop", "--to", "second/drkit.yaml")
+    drkit("backup")
+    commands = ("backup", "verify", "status", "check", "schedule show", "keys export", "drill run worker-down")
+    for command in commands:
+        error = drkit(*command.split(), "--config", "second/drkit.yaml", expect=4).stderr
+        assert f"{site.config} also uses the name shop" in error
+    restore = CliRunner().invoke(app, "restore --into out --config second/drkit.yaml")
+    assert "also uses the name" not in restore.output
+
+    (site.path / "copy.yaml").write_text(site.config.read_text())
+    drkit("schedule", "show", "--config", "copy.yaml")
+    site.config.unlink()
+    drkit("schedule", "show", "--config", "second/drkit.yaml")
+
+
+def test_reason_of_a_failed_connection_is_reported_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    two_attempts = re.sub(r"@([^/]+)", r"@\1,\1", site.postgres.address("misspelled"))
+    monkeypatch.setenv("DATABASE_URL", two_attempts)
+    assert drkit("init", "--database", "shop", expect=4).stderr.count("FATAL") == 1
 
 
 def test_unused_vault_is_skipped_and_a_bad_passphrase_is_explained_once(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -158,10 +159,26 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
 
 @pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
 def test_every_key_has_a_comment(discovered: DiscoveredCluster) -> None:
-    undocumented = [
-        line for line in render_config(discovered).splitlines() if line.partition("#")[0].strip() and "  # " not in line
-    ]
-    assert undocumented == []
+    for above, line in pairwise(render_config(discovered).splitlines()):
+        if line.partition("#")[0].strip() and "  # " not in line:
+            assert above.startswith(" " * _indent(line) + "# "), line
+
+
+def _indent(line: str) -> int:
+    return len(line) - len(line.lstrip())
+
+
+@pytest.mark.parametrize(
+    "discovered",
+    [
+        REFERENCE,
+        DiscoveredCluster("k3s", missing=(FailedLookup("nodes", "a long reason " * 9, "a hint"),)),
+        DiscoveredCluster("shop", database="shop", vault="/srv/backups"),
+    ],
+    ids=["reference", "nothing", "database"],
+)
+def test_file_fits_80_columns(discovered: DiscoveredCluster) -> None:
+    assert [line for line in render_config(discovered).splitlines() if len(line) > 80] == []
 
 
 @pytest.mark.parametrize("discovered", [REFERENCE, DiscoveredCluster("k3s")], ids=["reference", "nothing"])
@@ -170,13 +187,17 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
     block = next((number for number, line in enumerate(lines) if line.startswith("#   new-cluster:")), len(lines))
     file = tmp_path / "drkit.yaml"
     file.write_text(render_config(discovered))
-    before, tried = load_config(file), 0
+    before, tried, end = load_config(file), 0, 0
     for number, line in enumerate(lines[:block]):
         key = line.removeprefix("# ").split(":")[0].strip()
         is_pair = key in {"provider", "token"} or "…" in line
-        if not line.startswith("#   ") or is_pair:
+        if not line.startswith("#   ") or is_pair or number < end:
             continue
-        file.write_text("\n".join([*lines[:number], line.removeprefix("# "), *lines[number + 1 :]]))
+        end = number + 1
+        while end < len(lines) and lines[end].startswith("#" + " " * (_indent(line[1:]) + 1)):  # the key's own keys
+            end += 1
+        setting = lines[number:end]
+        file.write_text("\n".join([*lines[:number], *(part.removeprefix("# ") for part in setting), *lines[end:]]))
         assert load_config(file) != before, line
         tried += 1
     assert tried > 6

@@ -114,6 +114,10 @@ def test_indenting_expands_tabs_and_replaces_control_characters() -> None:
     assert indent_lines("failed\n\tIs it up?\x1b[31m", 2) == "  failed\n      Is it up?\N{REPLACEMENT CHARACTER}[31m"
 
 
+def test_top_help_names_where_the_other_exit_codes_are() -> None:
+    assert "--help lists its other codes" in " ".join(CliRunner().invoke(app, "--help").output.split())
+
+
 def test_every_command_and_restore_option_is_in_a_group() -> None:
     assert "\nCommands:" not in CliRunner().invoke(app, "--help").output
     assert "\nOptions:" not in CliRunner().invoke(app, "restore --help").output
@@ -143,6 +147,8 @@ def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
         ("restore --config my.yaml --only d", ["database", "database/shop"]),
         ("points show --config my.yaml 2", ["20260301T030000Z-abc123"]),
         ("points files --config my.yaml latest database/", ["database/shop"]),
+        ("schedule once --config my.yaml b", ["backup", "backup/cluster"]),
+        ("restore --mode ", ["etcd", "manifests"]),
         ("runbook every", ["every-server-lost"]),
         ("drill run worker-d", ["worker-down"]),
         ("restore --config none.yaml --to ", []),
@@ -152,7 +158,8 @@ def test_completion_offers_known_and_harmless_names(
     line: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("my.yaml").write_text("vaults: {cluster: {url: a, passphrase: {env: UNSET}}}\nclusters: {spare: {}}")
+    vault = '{url: a, passphrase: {env: UNSET}, schedule: "0 3 * * *"}'
+    Path("my.yaml").write_text(f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\nclusters: {{spare: {{}}}}")
     cache_names(load_config(Path("my.yaml")), {"20260301T030000Z-abc123": ["database/shop", "database/$(id)"]})
     env = {"_DRKIT_COMPLETE": "complete_bash", "COMP_WORDS": f"drkit {line}", "COMP_CWORD": str(line.count(" ") + 1)}
     result = CliRunner().invoke(app, env=env)

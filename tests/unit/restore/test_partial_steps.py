@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -16,7 +16,7 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import execute_plan
 from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall
 from drkit.restore.engine.report_output import report_path, save_report
-from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
+from drkit.restore.engine.restore_report import COMPARED, DIFFERING_OBJECTS, ROW_COUNTS, TABLE_CHECKSUMS
 from drkit.restore.engine.step_graph import RestorePlan, Step, parse_plan
 
 if TYPE_CHECKING:
@@ -24,11 +24,13 @@ if TYPE_CHECKING:
 
     from drkit.restore.engine.restore_report import RestoreReport
 
+    StepResult = dict[str, Any] | None
+
 
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 
 
-def _attempt(first: Callable[[StepCall], dict[str, int] | None], second: Callable[[StepCall], None]) -> RestoreReport:
+def _attempt(first: Callable[[StepCall], StepResult], second: Callable[[StepCall], StepResult]) -> RestoreReport:
     plan = RestorePlan("spare", (Step("a", "a", "", ()), Step("b", "b", "", ("a",))), ())
     work = SimpleNamespace(prepare=lambda *_: nullcontext({"a": StepAction(first), "b": StepAction(second)}))
     return execute_plan(plan, work, journal.latest_journal("spare"), SystemClock(), PlainReporter(), save_report)
@@ -54,7 +56,7 @@ def test_unrestored_items_survive_a_resume_and_reach_every_report() -> None:
     for suffix in (".txt", ".html"):
         text = report_path(report).with_suffix(suffix).read_text().lower()
         assert all(part in text for part in ("partially restored", *item.values()))
-        assert "fingerprints match" not in text
+        assert "match the backup" not in text
 
 
 def test_items_of_a_failed_run_are_dropped_when_the_step_succeeds() -> None:
@@ -71,7 +73,30 @@ def test_differing_objects_reach_the_verdict_after_a_resume() -> None:
     for suffix in (".txt", ".html"):
         text = report_path(report).with_suffix(suffix).read_text()
         assert "differ from the backup: 2" in text
-        assert "fingerprints match" not in text
+        assert "match the backup" not in text
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [
+        ({}, "row counts and table checksums"),
+        ({COMPARED: [ROW_COUNTS]}, "row counts"),
+        ({DIFFERING_OBJECTS: 0}, "Kubernetes objects, row counts and table checksums"),
+    ],
+)
+def test_verdict_names_what_was_compared(second: StepResult, expected: str) -> None:
+    report = _attempt(lambda _: {COMPARED: [ROW_COUNTS, TABLE_CHECKSUMS]}, lambda _: second)
+    assert report_path(report).with_suffix(".txt").read_text().endswith(f"; {expected} match the backup\n")
+
+
+@pytest.mark.parametrize(("hint", "resumable"), [("continue with --resume", True), ("start without --resume", False)])
+def test_hint_has_the_complete_command_to_resume(hint: str, *, resumable: bool) -> None:
+    def fail(_: StepCall) -> None:
+        raise RestoreFailed("connection lost", hint)
+
+    with pytest.raises(RestoreFailed) as raised:
+        _attempt(fail, fail)
+    assert ("drkit restore --to spare --resume" in raised.value.hint) == resumable
 
 
 def test_failure_can_block_only_the_dependent_steps() -> None:

@@ -141,7 +141,7 @@ def test_failed_restore_is_not_reported_as_verified() -> None:
     written.attempt(0, until="datastore k3s-mgr", status=journal.FAILED)
     result = written.report()
     assert result.as_json()["verified"] is False
-    assert "all fingerprints match" not in "\n".join(
+    assert "match the backup" not in "\n".join(
         (*report_output.format_report(result), report_output.render_html(result))
     )
 
