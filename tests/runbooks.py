@@ -81,3 +81,8 @@ def index(directory: Path = DIRECTORY) -> Page:
 def document(path: str) -> Page:
     """Return any Markdown file, by its path in the repository."""
     return Page(path, (DIRECTORY.parent / path).read_text(encoding="utf-8"))
+
+
+def guide(name: str) -> Page:
+    """Return a page of ``docs/guides`` for a test that executes its first example. Every page needs such a test."""
+    return document(f"docs/guides/{name}.md")

@@ -56,6 +56,11 @@ def test_commands_and_options_in_prose_exist(path: str) -> None:
                 command = subcommands[word]
 
 
+def test_every_guide_is_executed() -> None:
+    tests = "".join((ROOT / f"tests/{directory}/test_guides.py").read_text() for directory in ("contract/cli", "lab"))
+    assert set(re.findall(r'\bguide\("([\w-]+)"\)', tests)) == {page.stem for page in ROOT.glob("docs/guides/*.md")}
+
+
 def test_files_and_functions_in_contributing_exist() -> None:
     references = re.findall(r"`([\w/]+/[\w.]*)(?:: (\w+))?`", document("CONTRIBUTING.md").text)
     assert references

@@ -1,4 +1,4 @@
-"""The guides that need no cluster work when they are copied into a shell."""
+"""The quick start and the guides that follow it work when they are copied. The others are in ``tests/lab``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tests.runbooks import document
+from tests.runbooks import document, guide
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,9 +36,9 @@ def test_quick_start_then_verification_and_escrow(
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
     assert "AT RISK" in site.run_block(status).out
 
-    site.run_runbook(document("docs/guides/verify.md"))
+    site.run_runbook(guide("verify"))
 
-    page = document("docs/guides/escrow.md")
+    page = guide("escrow")
     create_key, export, recover = page.blocks
     recipient = site.run_block(create_key).out.strip()
     section = page.settings[0].replace("ssh-ed25519 YOURPUBLICKEY", recipient)
