@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import subprocess
+import uuid
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -41,6 +42,7 @@ class Reader:
     home: Path
     environment: dict[str, str] = field(default_factory=dict)
     functions: str = ""
+    _failures: str = field(default_factory=lambda: f"failures-{uuid.uuid4().hex}", init=False)
 
     @property
     def config(self) -> Path:
@@ -48,7 +50,8 @@ class Reader:
 
     def configure(self, *snippets: str | Mapping[str, Any]) -> None:
         """Write ``drkit.yaml`` with two local vaults. Each snippet replaces the sections of the same name."""
-        vaults = {name: {"url": name, "passphrase": {"env": "PASSPHRASE"}} for name in ("cluster", "databases")}
+        settings = {"passphrase": {"env": "PASSPHRASE"}, "schedule": "0 3 1 1 *"}
+        vaults = {name: {"url": name, **settings} for name in ("cluster", "databases")}
         self.environment["PASSPHRASE"] = PASSPHRASE
         config: dict[str, Any] = {"vaults": vaults}
         for snippet in snippets:
@@ -74,8 +77,8 @@ kubectl() {{
 
     def start(self, script: str) -> subprocess.Popen[str]:
         """Start a script that continues after a failure, as an interactive shell does, and records the exit status."""
-        (self.home / "failures").write_text("")
-        prelude = f"{self.functions}\nset -o pipefail; trap 'echo $? >> {shlex.quote(str(self.home))}/failures' ERR\n"
+        (self.home / self._failures).write_text("")
+        prelude = f"{self.functions}\nset -o pipefail; trap 'echo $? >> ~/{self._failures}' ERR\n"
         env = {name: value for name, value in os.environ.items() if name.startswith(("DOCKER_", "DRKIT_LAB", "LANG"))}
         env |= {"HOME": str(self.home), "PATH": f"{Path(DRKIT).parent}:{os.environ['PATH']}", **self.environment}
         return subprocess.Popen(
@@ -91,7 +94,7 @@ kubectl() {{
 
     def failures(self) -> list[int]:
         """Return the exit status of each command of the last script that failed."""
-        return [int(status) for status in (self.home / "failures").read_text().split()]
+        return [int(status) for status in (self.home / self._failures).read_text().split()]
 
     def run(self, script: str, *, may_exit_with: int = 0) -> str:
         """Run a script whose commands all succeed or exit with ``may_exit_with``, and return its output."""

@@ -95,7 +95,8 @@ def address(lab: Lab, node: str) -> str:
 
 def cluster_section(lab: Lab, **settings: Any) -> dict[str, Any]:
     servers = [{"name": "server-1", "address": address(lab, "server-1")}]
-    return {"cluster": {"name": "production", "kubeconfig": "~/.kube/config", "servers": servers, **settings}}
+    access = {"kubeconfig": "~/.kube/config", "ssh": {"key": "~/.ssh/id_ed25519"}}
+    return {"cluster": {"name": "production", "servers": servers, **access, **settings}}
 
 
 def test_databases(
@@ -233,31 +234,36 @@ def test_other_databases(cluster_owner: Reader, workload: Lab, image: str) -> No
 def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:
     page, database = guide("point-in-time-recovery"), ("-n", "postgres", "clusters.postgresql.cnpg.io/main-db")
     recipient = cluster_owner.run("ssh-keygen -y -f ~/.ssh/id_ed25519").strip()
-    cluster_owner.configure(cluster_section(workload), {"escrow": {"recipients": [recipient]}}, page.settings[0])
+    sections = cluster_section(workload) | {"escrow": {"recipients": [recipient]}}
+    cluster_owner.configure(sections)
+    cluster_owner.run("drkit backup cluster")
+    cluster_owner.configure(sections, page.settings[0])
     (clients := cluster_owner.home / "bin").mkdir()
     for program in ("pg_receivewal", "pg_basebackup"):
         (clients / program).symlink_to(install_postgresql() / program)
     cluster_owner.functions += f"\nPATH={clients}:$PATH"
-    before = json.loads(kubectl(workload, "get", *database, "-o", "json").out)["spec"]
+    # The lab has the guide's limit already, so the example also reverts this change.
+    other_limit = json.dumps({"spec": {"postgresql": {"parameters": {"max_slot_wal_keep_size": "1GB"}}}})
+    assert kubectl(workload, "patch", *database, "--type=merge", "-p", other_limit).status == 0
 
     def psql(query: str) -> str:
         primary = cluster_status(workload, "main-db", "postgres")["currentPrimary"]
         return kubectl(workload, "-n", "postgres", "exec", primary, "-c", "postgres", "--", "psql", "-XAtc", query).out
 
     cluster_owner.run_example(page)
+    assert "max_slot_wal_keep_size: 2GB" in kubectl(workload, "get", *database, "-o", "yaml").out
     until(lambda: psql("show max_slot_wal_keep_size") == "2GB\n", _SECONDS, 1)
     scheduler = cluster_owner.start(page.blocks[1].text)
     observer = Reader(cluster_owner.home, cluster_owner.environment)
     try:
-        until(lambda: scheduler.poll() is not None or "drkit" in psql(_STREAMING), _SECONDS, 1)
+        until(lambda: scheduler.poll() is not None or "scheduler: " in observer.run("drkit schedule show"), _SECONDS, 2)
         assert cluster_owner.failures() == []
-        until(lambda: "recoverable to any second" in observer.run("drkit points"), _SECONDS, 3)
+        until(lambda: "drkit" in psql(_STREAMING), _SECONDS, 1)
+        assert "recoverable to any second" in observer.run("drkit points")
     finally:
         os.killpg(scheduler.pid, signal.SIGTERM)
-        sys.stderr.write(finish(scheduler).err)  # shown if the test fails
+        sys.stderr.write(str(finish(scheduler)))  # shown if the test fails
         psql("select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name like 'drkit%'")
-        revert = json.dumps([{"op": "replace", "path": "/spec", "value": before}])
-        kubectl(workload, "patch", *database, "--type=json", "-p", revert)
 
 
 @pytest.mark.drill
