@@ -152,6 +152,7 @@ def run(
     """
     from drkit.common.config.loader import find_config
     from drkit.common.errors import UsageError
+    from drkit.drill.refusals import check_forceable
     from drkit.drill.run_suite import SuiteRunner
     from drkit.drill.scenario_files import find_scenario, load_scenarios, load_suite
 
@@ -159,9 +160,10 @@ def run(
         raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")
     path = find_config(config_file)
     scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
+    check_forceable(force or ())  # a usage error comes before an error in the configuration
+    read_own_config(path)  # verdicts are recorded under the name
     with reporter() as progress:
         runner = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
-        read_own_config(path)  # verdicts are recorded under the name
         if plan:
             _show_plans(*runner.plan(scenarios), as_json=as_json)
             return

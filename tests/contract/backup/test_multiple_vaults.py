@@ -331,7 +331,7 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
     BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources[1:]))
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
     setup = CommandSetup(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
-    monkeypatch.setattr("drkit.cli.verify.set_up", lambda _: setup)
+    monkeypatch.setattr("drkit.cli.verify.set_up", lambda _, **__: setup)
 
     def verified(*options: str) -> int:
         return CliRunner().invoke(app, ["verify", first.id, *options]).exit_code

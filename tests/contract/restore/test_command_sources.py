@@ -149,7 +149,7 @@ def test_copy_of_a_workload_does_not_overwrite_the_original(pod: CommandPod, tmp
     assert "shares its volume data" in pod.restore(entry, namespaces=(("live", "shop"),))[0]
     assert not (tmp_path / "db").exists()
     assert not pod.restore(entry)
-    assert pod.result == {"rows": 5}
+    assert pod.result == {"rows": 5, "compared": ["counts of rows"]}
 
 
 def test_later_pod_of_a_stateful_set_never_stands_in_for_the_first(pod: CommandPod) -> None:

@@ -192,7 +192,8 @@ def empty_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoV
         config, vaults = damaged_site.vaults.config, cast("Any", damaged_site.vaults)
         for command in ("restore", "verify", "points"):
             monkeypatch.setattr(
-                f"drkit.cli.{command}.set_up", lambda _: CommandSetup(config, vaults, load_verifier(config), tmp_path)
+                f"drkit.cli.{command}.set_up",
+                lambda _, **__: CommandSetup(config, vaults, load_verifier(config), tmp_path),
             )
         yield damaged_site
 
