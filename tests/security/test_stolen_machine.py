@@ -123,7 +123,8 @@ def test_init_creates_separate_append_only_credentials(site: Site, account: Loop
     """The generated configuration passes the security checks, and each key opens only its own vault."""
     url = f"ssh://127.0.0.1:{account.port}/./k3s"
     site.run("init", "--vault", url, "--make-passphrase")
-    site.config.write_text(site.config.read_text().replace("#   cluster:", "  cluster:"))
+    (disabled,) = re.findall(r"(?m)^#   cluster:.*\n(?:#     .*\n)+", site.config.read_text())
+    site.config.write_text(site.config.read_text().replace(disabled, re.sub(r"(?m)^# ", "", disabled)))
     uploaded = sftp(account.full_key, account.port, f"put {site.path}/vaults.authorized_keys .ssh/authorized_keys")
     assert uploaded.returncode == 0, uploaded.stderr
     shutil.copy(account.known_hosts, site.path / "known_hosts")
