@@ -82,4 +82,4 @@ def _print_results(results: list[CheckResult], *, brief: bool) -> None:
             print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
             print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
-                print(mask(indent_lines(f"hint: {result.hint}", _INDENT)))
+                print_lines([indent_lines(f"hint: {mask(result.hint)}", _INDENT)])

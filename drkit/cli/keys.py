@@ -12,6 +12,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    print_lines,
     read_own_config,
     reporter,
     show_json,
@@ -75,16 +76,20 @@ def export(
     if as_json:
         show_json(result.as_json())
     else:
-        for path in (result.bundle, result.printable):
-            if path is not None:
-                print(f"written: {printable(str(path))}")
-        print(f"items: {len(result.items)}, recipients: {len(result.recipients)}, SHA-256: {result.sha256}")
-        for missing in result.missing:
-            print(f"NOT INCLUDED: {printable(missing.name)}: {printable(missing.reason)}")
-        print("next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY")
-        print("then move the bundle and the private key off this machine, to two places")
+        lines = [f"written: {printable(str(path))}" for path in (result.bundle, result.printable) if path is not None]
+        lines += [f"items: {len(result.items)}, recipients: {len(result.recipients)}", f"SHA-256: {result.sha256}"]
+        lines += [_describe_missing(missing.name, missing.reason) for missing in result.missing]
+        lines += [
+            "next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY",
+            "then move the bundle and the private key off this machine, to two places",
+        ]
+        print_lines(lines)
     if result.missing:
         raise typer.Exit(3)
+
+
+def _describe_missing(name: str, reason: str) -> str:
+    return printable(f"NOT INCLUDED: {name}: {reason}")
 
 
 @handle_errors
@@ -113,20 +118,22 @@ def check(
             raise UsageError("no export is recorded on this machine", "specify the bundle: --bundle FILE")
         bundle = Path(last.file)
     contents = decrypt_bundle(bundle, identity)
-    results = verify_bundle(contents)
+    results, missing = verify_bundle(contents), contents.manifest.get("missing", [])
     if as_json:
         show_json(
             {
                 "ok": True,
                 "created": contents.manifest.get("created"),
                 "vaults": [result.as_json() for result in results],
+                "missing": missing,
             }
         )
         return
     print(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
     for result in results:
         point = f" ({result.point})" if result.point else ""
-        print(f"vault {printable(result.vault)}: {printable(result.message)}{point}")
+        print_lines([printable(f"vault {result.vault}: {result.message}{point}")])
+    print_lines(_describe_missing(item["name"], item["reason"]) for item in missing)
 
 
 def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_json: bool) -> None:

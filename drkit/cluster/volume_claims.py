@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, list_if_served
+from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, list_if_served
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.node import MAX_RUN_SECONDS
 from drkit.common import process
@@ -412,7 +412,7 @@ class ClaimAccess:
             if error.status != HTTPStatus.CONFLICT:  # a conflict comes from a retry of this request
                 raise SourceFailed(
                     f"no pod mounts {self}, and drkit cannot start one: {error.message}",
-                    f"allow it: kubectl apply -n {self.claim[0]} -f drkit/cluster/rbac-volumes.yaml;"
+                    f"allow it: kubectl apply -n {self.claim[0]} -f {RBAC_DIRECTORY}/rbac-volumes.yaml;"
                     " for CronJobs, run drkit cronjobs render and apply the result",
                 ) from error
 

@@ -32,12 +32,13 @@ NEVER = "never"
 MAX_ROWS = 200
 
 _MAX_FINDINGS = 20
+_RESTORED_KINDS = ("database", "globals")
 _BRIEF_LINES = 10
 
 _STYLE = Path(__file__).with_name("status_report.css")
 _CSS_CLASSES = {SAFE: "good", AT_RISK: "warning", WOULD_BE_LOST: "bad"}
 _VERDICT_MESSAGES = {
-    SAFE: "Safe: every source has a recent backup and has been verified by a restore.",
+    SAFE: "Safe: every source has a recent backup and has passed verify --deep.",
     AT_RISK: "At risk: this cluster is not fully protected.",
     WOULD_BE_LOST: "Would be lost: some or all of this cluster could not be restored.",
 }
@@ -122,7 +123,7 @@ def _sources_table(assessment: StatusAssessment) -> StatusTable:
         ("age", 1),
         ("limit", 1),
         ("size", 1),
-        ("verified by a restore", 0),
+        ("verified", 0),
     )
     rows = [
         (
@@ -133,11 +134,19 @@ def _sources_table(assessment: StatusAssessment) -> StatusTable:
             else f"{'TOO OLD: ' if _is_overdue(assessment, source) else ''}{format_age(source.age)}",
             "removed" if source.removed else format_age(assessment.limits[source.source]),
             format_size(source.size) if source.point else "",
-            format_ago(assessment, source.verified_at),
+            _format_verification(assessment, source),
         )
         for source in assessment.facts.status.sources
     ]
     return StatusTable("Sources", headings, rows)
+
+
+def _format_verification(assessment: StatusAssessment, source: SourceStatus) -> str:
+    """Name the method, because ``verify --deep`` loads only PostgreSQL's dumps into a server."""
+    ago = format_ago(assessment, source.verified_at)
+    if source.verified_at is None:
+        return ago
+    return f"{ago}, {'restored' if source.kind in _RESTORED_KINDS else 'read'}"
 
 
 def _format_newest_point(assessment: StatusAssessment, source: SourceStatus) -> str:
@@ -265,7 +274,7 @@ def _brief_sources(assessment: StatusAssessment) -> Iterator[str]:
     ]
     if rows:
         yield ""
-        yield from first_lines(format_table(["SOURCE", "BACKUP AGE", "RESTORE TESTED"], rows), _BRIEF_LINES)
+        yield from first_lines(format_table(["SOURCE", "BACKUP AGE", "VERIFIED"], rows), _BRIEF_LINES)
     yield "all details: drkit status --verbose"
 
 

@@ -253,6 +253,18 @@ def test_check_warns_of_missing_client_programs(
     assert f"postgresql-client-{postgres.major}" in note.hint
 
 
+def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
+    site: Site, postgres: LabPostgres, database: Callable[..., str]
+) -> None:
+    site.write({"shop": database()})
+    config = load_config(site.config)
+    assert not service_checks.with_scratch_warning(config, "", [postgres.major]).warning
+    note = service_checks.with_scratch_warning(config, "", [postgres.major, 99])
+    assert note.warning
+    assert "postgresql-99" in note.hint
+    assert "docker pull postgres:99" in note.hint
+
+
 def test_files_with_another_collation_version_are_not_cloned(target: CaseServer) -> None:
     target.create("create collation unused (provider = icu, locale = 'de', version = '1')")
     access = target.access("pod")

@@ -44,7 +44,7 @@ SIGNING_KEY = "signing_key"
 TOKEN = "k3s-token"  # noqa: S105 - a name
 _SERVER_FILES = "server-files"
 _NOT_REQUESTED = "not requested"
-_IMPLICIT_SSH_KEY = "OpenSSH chooses the key; set it in drkit.yaml to include it"
+_IMPLICIT_SSH_KEY = "it is not set, so drkit uses ssh-agent or ~/.ssh; set it in drkit.yaml and export again"
 _VOLATILE = ("known_hosts", "kubeconfig")
 """Files that change often without making the escrow outdated."""
 _DESCRIPTIONS = {

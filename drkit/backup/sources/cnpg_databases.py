@@ -247,11 +247,24 @@ def list_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool
 
 
 def _query_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bool]:
+    with _primary_session(kube, cluster) as session:
+        return {str(name): bool(is_open) for name, is_open in session.execute(LIST_DATABASES)}
+
+
+def query_major_version(kube: KubeClient, cluster: PostgresCluster) -> int:
+    """Return the major version of a cluster's primary, or raise ``SourceFailed``."""
+    with _primary_session(kube, cluster) as session:
+        ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
+        return int(major)
+
+
+@contextmanager
+def _primary_session(kube: KubeClient, cluster: PostgresCluster) -> Iterator[ManagedSession]:
     instance = cnpg.wait_for_instance(kube, cluster, "primary")
     with _classify_errors(kube, instance):
         try:
             with _session(kube, instance) as session:
-                return {str(name): bool(is_open) for name, is_open in session.execute(LIST_DATABASES)}
+                yield session
         except StatementFailed as error:
             raise SourceFailed(f"{cluster}: {error}") from error
         except (ValueError, TypeError, RecursionError) as error:

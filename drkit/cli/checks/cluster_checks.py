@@ -11,17 +11,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib import resources
 from typing import TYPE_CHECKING, Any
 
 from drkit.backup.datastore import detect
 from drkit.backup.sources import cnpg_databases, volumes
-from drkit.cli.checks import vault_checks
+from drkit.cli.checks import service_checks, vault_checks
 from drkit.cli.checks.runner import CheckNote, CheckSpec
 from drkit.cluster import cnpg
 from drkit.cluster.commands.workload_pod import find_workload_pod
 from drkit.cluster.kube import connect
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import RBAC_DIRECTORY, list_if_served
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
@@ -70,7 +69,7 @@ def cluster_access_checks(config: Config) -> list[CheckSpec]:
     machines = inventory.cluster_machines(config.cluster, api)
     checks += [CheckSpec(f"node {machine.name}", partial(_check_node, config, machine)) for machine in machines]
     if api:
-        checks.append(CheckSpec("databases in the cluster", partial(_check_databases, api), _DATABASES_TIMEOUT))
+        checks.append(CheckSpec("databases in the cluster", partial(_check_databases, config, api), _DATABASES_TIMEOUT))
         if config.volumes:
             checks.append(CheckSpec("volumes", partial(_check_volumes, config, api)))
         checks += [CheckSpec(entry.source, partial(_check_command, entry, api)) for entry in config.command_sources]
@@ -144,7 +143,7 @@ def _describe_claim(access: ClaimAccess) -> str:
     if missing_permissions(access.api, required):
         raise SourceFailed(
             f"no pod mounts {access}, and the user of cluster.kubeconfig may not start one",
-            f"allow it: kubectl apply -n {namespace} -f drkit/cluster/{VOLUMES_RBAC_FILE}",
+            f"allow it: kubectl apply -n {namespace} -f {RBAC_DIRECTORY}/{VOLUMES_RBAC_FILE}",
         )
     return f"{access} through a temporary pod"
 
@@ -155,9 +154,11 @@ def _check_command(entry: CommandSourceConfig, api: HttpApi) -> str:
     return f"container {pod.container['name']} of pod {pod.pod['metadata']['name']}"
 
 
-def _check_databases(api: HttpApi) -> str:
-    postgres_clusters = cnpg.list_clusters(api)
-    return "; ".join(_describe_databases(api, cluster) for cluster in postgres_clusters) or "no CloudNativePG cluster"
+def _check_databases(config: Config, api: HttpApi) -> CheckNote:
+    clusters = cnpg.list_clusters(api)
+    summary = "; ".join(_describe_databases(api, cluster) for cluster in clusters) or "no CloudNativePG cluster"
+    majors = {cnpg_databases.query_major_version(api, cluster) for cluster in clusters}
+    return service_checks.with_scratch_warning(config, summary, sorted(majors))
 
 
 def _describe_databases(api: HttpApi, cluster: PostgresCluster) -> str:
@@ -230,7 +231,7 @@ _FOR_PATCHES = tuple(
 
 def read_rbac_file(file: str) -> str:
     """Return the text of an RBAC manifest that ships with drkit."""
-    return (resources.files("drkit.cluster") / file).read_text(encoding="utf-8")
+    return (RBAC_DIRECTORY / file).read_text(encoding="utf-8")
 
 
 def role_permissions(documents: Iterable[Mapping[str, Any]]) -> tuple[ApiPermission, ...]:
@@ -298,9 +299,9 @@ def _check_permissions(api: KubeApi, file: str) -> CheckNote:
         raise KubeRefused(
             403,
             _describe_missing(missing),
-            f"grant the permissions as an administrator: kubectl apply -f drkit/cluster/{file}",
+            f"grant the permissions as an administrator: kubectl apply -f {RBAC_DIRECTORY}/{file}",
         )
-    return CheckNote(f"all {len(required)} of drkit/cluster/{file}")
+    return CheckNote(f"all {len(required)} of {file}")
 
 
 def _describe_missing(permissions: list[ApiPermission]) -> str:
@@ -315,10 +316,11 @@ def _check_database_permissions(config: Config, api: KubeApi) -> CheckNote:
     required = [replace(permission, namespace=name) for permission in permissions for name in namespaces]
     if missing := missing_permissions(api, required):
         commands = {
-            f"kubectl apply -n {permission.namespace} -f drkit/cluster/{DATABASES_RBAC_FILE}" for permission in missing
+            f"kubectl apply -n {permission.namespace} -f {RBAC_DIRECTORY}/{DATABASES_RBAC_FILE}"
+            for permission in missing
         }
         raise KubeRefused(403, _describe_missing(missing), "; ".join(sorted(commands)))
-    return CheckNote(f"all of drkit/cluster/{DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
+    return CheckNote(f"all of {DATABASES_RBAC_FILE} in {join_truncated(namespaces, _MAX_LISTED)}")
 
 
 def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
@@ -335,9 +337,7 @@ def _database_namespaces(config: Config, api: KubeApi) -> list[str]:
 def _check_excess(config: Config, api: KubeApi) -> CheckNote:
     if config.cluster.kubeconfig == "ssh":
         return CheckNote("drkit uses the server's administrator account over SSH and stores no token", skipped=True)
-    hint = (
-        f"use an account with only the permissions of drkit/cluster/rbac*.yaml; {READ_RBAC_FILE} shows how to create it"
-    )
+    hint = f"use an account with only the permissions that drkit needs; see {RBAC_DIRECTORY}/{READ_RBAC_FILE}"
     if _is_allowed(api, _CLUSTER_ADMIN):
         return CheckNote("the user of cluster.kubeconfig is a cluster administrator", warning=True, hint=hint)
     unneeded = [*_NEVER_NEEDED]

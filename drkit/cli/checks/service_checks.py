@@ -23,6 +23,7 @@ from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.restore.old_cluster import check_health_url
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from drkit.backup.wal_streams import WalStream
@@ -57,6 +58,21 @@ def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
     if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
         hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
         return CheckNote(f"{summary}; missing in version {major}: {', '.join(missing)}", warning=True, hint=hint)
+    return with_scratch_warning(config, summary, [major])
+
+
+def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) -> CheckNote:
+    """Return ``summary``, as a warning if ``verify --deep`` has neither the programs nor an image of a version."""
+    for major in majors:
+        if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
+            continue
+        image = config.postgresql.scratch_image.replace("{major}", str(major))
+        if not (container.engine_version() and container.has_image(image)):
+            return CheckNote(
+                f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
+                warning=True,
+                hint=f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
+            )
     return CheckNote(summary)
 
 

@@ -160,7 +160,9 @@ def _check_local_storage(path: Path) -> CheckNote:
     except (configparser.Error, UnicodeDecodeError):
         append_only = False
     details.append("append-only" if append_only else "not append-only: an intruder on this machine can delete it")
-    return _storage_note(details, space, None)
+    note = _storage_note(details, space, None)
+    # A hint makes the default output show the result.
+    return note if append_only or note.hint else replace(note, hint="keep a copy on an append-only Storage Box too")
 
 
 def _check_remote_storage(vault: VaultConfig, shell: str) -> CheckNote:

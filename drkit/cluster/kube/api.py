@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
 from http import HTTPStatus
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from urllib.parse import quote
 
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
 
 Object = dict[str, Any]
 FIELD_MANAGER = "drkit"
-
+RBAC_DIRECTORY: Final = Path(__file__).parent.parent
+"""Where the ``rbac*.yaml`` files are installed, so that a hint works from any directory."""
 
 DRKIT_LABELS: Final = {"app.kubernetes.io/name": "drkit"}
 """The label on all of drkit's objects."""

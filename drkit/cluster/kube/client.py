@@ -17,7 +17,7 @@ from urllib.parse import unquote, urlencode
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import FIELD_MANAGER, Discovery, Resource
+from drkit.cluster.kube.api import FIELD_MANAGER, RBAC_DIRECTORY, Discovery, Resource
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.pod_exec import execute
 from drkit.cluster.kube.transport import (
@@ -57,7 +57,7 @@ _MERGE: Final = "application/merge-patch+json"
 _MAX_MESSAGE_LENGTH: Final = 400
 _HINTS: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
-    HTTPStatus.FORBIDDEN: "grant that user the permissions in drkit/cluster/rbac.yaml",
+    HTTPStatus.FORBIDDEN: f"grant that user the permissions in {RBAC_DIRECTORY}/rbac.yaml",
 }
 
 DISCOVERY_ACCEPT: Final = ", ".join(

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
+from drkit.cluster.kube.api import RBAC_DIRECTORY
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay, shutdown_socket
 from drkit.common import process
@@ -77,7 +78,10 @@ PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 _CONNECT_SECONDS = 15.0
 _ATTEMPTS = 3
 _TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
-_HINTS = {401: UNAUTHORIZED_HINT, 403: "grant access: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
+_HINTS = {
+    401: UNAUTHORIZED_HINT,
+    403: f"grant access: kubectl apply -n NAMESPACE -f {RBAC_DIRECTORY}/rbac-databases.yaml",
+}
 _CLOSE_SECONDS = 1.0
 
 _log = logging.getLogger(__name__)

@@ -209,8 +209,13 @@ def _require_engine(docker: DockerCli, major: int) -> None:
         )
 
 
+def has_image(image: str) -> bool:
+    """Return whether the user's running Docker engine can start ``image`` without pulling it."""
+    return docker_cli(os.environ).run("image", "inspect", "--format", "{{.Id}}", image).status == 0
+
+
 def _require_image(docker: DockerCli, major: int, image: str, reporter: Reporter) -> None:
-    if docker.run("image", "inspect", "--format", "{{.Id}}", image).status == 0:
+    if has_image(image):
         return
     with reporter.task(f"pulling {image}"):
         result = docker.run("pull", "--quiet", image, deadline=_PULL_SECONDS)

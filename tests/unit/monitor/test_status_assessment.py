@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common import state
+from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.progress import TextLog
 from drkit.monitor import status_report
@@ -209,6 +210,14 @@ def test_verdict_is_the_worst_finding_and_has_a_reason(
     assert (result.verdict == SAFE) <= (reachable and verified)
     assert next(status_report.render_status_text(result)).startswith(f"docfast: {result.verdict.upper()}")
     html_checks.self_contained(status_report.render_status_html(result))
+
+
+@pytest.mark.parametrize(("kind", "method"), [("database", "restored"), ("manifests", "read"), ("datastore", "read")])
+def test_only_what_was_loaded_into_a_server_is_called_restored(kind: str, method: str) -> None:
+    facts = make_facts(point(NOON, [source()]))
+    sources = tuple(replace(item, kind=kind, verified_at=format_timestamp(NOON)) for item in facts.status.sources)
+    result = assess_status(replace(facts, status=replace(facts.status, sources=sources)))
+    assert any(line.endswith(f" ago, {method}") for line in status_report.render_status_text(result))
 
 
 def test_first_line_has_the_verdict_and_output_has_no_escape_codes() -> None:
