@@ -28,7 +28,7 @@ from drkit.common.tar import read_tar
 from drkit.points import archive_names, wal_archive
 from drkit.points.wal_archive import PARTIAL_SUFFIX, BaseBackup, WalRecord, recovery_windows
 from drkit.postgres.database_access import LocalDumpProcess
-from drkit.postgres.replication import WalMark
+from drkit.postgres.replication import SlotDropped, WalMark
 
 if TYPE_CHECKING:
     import subprocess
@@ -165,7 +165,7 @@ class WalSpool:
         self.records.append(record)
 
     def status(self) -> dict[str, str]:
-        """Return the outcome of the last attempt: ``started``, and ``error`` or ``chain`` and ``mark``."""
+        """Return the outcome of the last attempt: ``started``, and ``error`` and ``slot`` or ``chain`` and ``mark``."""
         return state.read_strings(self.directory / "status.json")
 
     def write_status(self, started: float, **outcome: str) -> None:
@@ -212,7 +212,8 @@ class WalArchiver:
             self._archive.reporter.warn(error.message)
             return False
         except DrkitError as error:
-            self.spool.write_status(started, error=error.message, hint=error.hint)
+            slot = {"slot": "dropped"} if isinstance(error, SlotDropped) else {}
+            self.spool.write_status(started, error=error.message, hint=error.hint, **slot)
             raise
         del self._pending[: len(confirmed)]
         for at, mark in confirmed[-1:]:
@@ -235,10 +236,10 @@ class WalArchiver:
     def _receive(self, started: float) -> int:
         """Write a mark, wait briefly for it to arrive, and return the position that is on disk."""
         if self._disk_is_full():
-            raise PreflightFailed(f"cannot receive WAL: the disk of {self.spool.directory} is full", "free some space")
+            self.close()
         primary, receiver, stderr = self._running = self._running or self._connect()
         with primary.session() as session:
-            primary.require_safe_settings(session)
+            primary.drop_slot_if_unsafe(session)
             mark = primary.mark(session)
             self.spool.databases = self._stream.databases(session)
             self._pending.append((started, mark))
@@ -263,6 +264,8 @@ class WalArchiver:
         primary = self._connection.enter_context(self._stream.connect())
         with primary.session() as session:
             primary.create_slot(session)
+        if self._disk_is_full():  # only now, so that an unsafe slot is dropped all the same
+            raise PreflightFailed(f"cannot receive WAL: the disk of {self.spool.directory} is full", "free some space")
         self.spool.reload()
         if not self.spool.records:
             with self._archive.lock():

@@ -56,9 +56,11 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
         windows = wal_archive.recovery_windows(listing.streams.get(stream, []))
         lag = min((max(0, round((now - window.end).total_seconds())) for window in windows), default=None)
         problems = [text for name, text in damage.items() if name in listing.untrusted or text.startswith(f"{stream}:")]
-        if lag is None or lag > MAX_LAG_SECONDS:
+        attempt, is_behind = WalSpool(archive, stream).status(), lag is None or lag > MAX_LAG_SECONDS
+        if is_behind:
             problems.append("there is no base backup yet" if lag is None else f"the archived WAL is {lag} s behind")
-            problems.append(WalSpool(archive, stream).status().get("error", ""))
+        if is_behind or "slot" in attempt:
+            problems.append(attempt.get("error", ""))
         periods, problem = (
             tuple(wal_archive.recoverable_periods(windows)),
             "; ".join(filter(None, dict.fromkeys(problems))),

@@ -100,13 +100,12 @@ def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed,
 def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | None) -> datetime:
     """Return the time that was reached. At missing or damaged WAL, PostgreSQL just ends the recovery."""
     after = window.mark_for(at)
-    before = [mark for mark in window.marks if after.includes(mark) and mark.time <= (at or after.time)]
     with scratch.dsn("template1").connect() as session:
         session.execute("set datestyle = 'ISO'; set timezone = 'UTC'")
         ((position, last_commit, committed),) = session.execute(
             """select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(),
                       txid_status(%s) = 'committed' """,
-            [before[-1].xid if before else window.base.end.xid],
+            [window.mark_before(at).xid],
         )
     lsn, last_commit = parse_lsn(position or "0/0"), last_commit or window.start
     reached_target = lsn >= after.lsn

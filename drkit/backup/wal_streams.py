@@ -15,7 +15,7 @@ import socket
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
@@ -28,6 +28,7 @@ from drkit.common import state
 from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.postgres.connection import Dsn
+from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.replication import WalPrimary
 
 if TYPE_CHECKING:
@@ -122,7 +123,16 @@ def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) 
                 bin_dirs=tuple(config.postgresql.bin_dirs),
                 image=image if _IMAGE.fullmatch(image) else "",
                 volume_bytes=cnpg.volume_bytes(manifest, "walStorage") or cnpg.volume_bytes(manifest),
+                free_bytes=partial(free_wal_bytes, PodDatabase(kube, cluster.namespace, instance.pod, "postgres")),
             )
+
+
+def free_wal_bytes(pod: PodDatabase) -> int | None:
+    """Return the free space for WAL in a pod, or None if the pod does not report it."""
+    try:
+        return pod.free_bytes("/pg_wal/")
+    except DrkitError:
+        return None
 
 
 def _write_certificates(

@@ -1,5 +1,9 @@
-"""Verification of the archived WAL: signatures, continuity, checksums, and a recovery that is compared with a dump.
+"""Verification of the archived WAL: signatures, continuity, checksums, and two recoveries.
 
+The first recovery goes to a random time. It must end between the signed marks around that time, and have the commits
+that the primary reported at the earlier mark. Its tables must be readable, and agree with their indexes.
+
+The second goes to the time of a random dump, because only then are the rows known.
 A dump's fingerprint is an independent record of the rows at one instant. A recovery to that instant has all commits
 that the dump saw. On a busy server it may have a few more, because a commit gets its timestamp before it becomes
 visible. The tables that such commits may have changed are found in the row headers, and are not compared.
@@ -26,12 +30,13 @@ from drkit.postgres.source_settings import neutralize_session, set_statement
 from drkit.postgres.sql_session import try_statement
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from drkit.backup.verify_results import VerifyResults
     from drkit.common.source_details import SourceDetails
     from drkit.points.catalog import Catalog
     from drkit.points.wal_archive import RecoveryWindow, WalArchive, WalRecord
+    from drkit.postgres.replication import WalMark
     from drkit.postgres.sql_session import ManagedSession, SqlSession
 
 
@@ -45,14 +50,23 @@ _CHANGED_SINCE = """ and (age(c.xmin) between 0 and {age} or exists (
   select from generate_series(0, (pg_relation_size(c.oid) / current_setting('block_size')::int)::int - 1) as page,
               heap_page_items(get_raw_page(c.oid::regclass::text, page))
    where age(t_xmin) between 0 and {age} or age(t_xmax) between 0 and {age} or t_infomask & 4224 = 4096))"""
+_COMMITS = """select count(*) filter (where status = 'committed'), count(*) filter (where status is null)
+  from generate_series({first}, least({last}, txid_current())) as xid, txid_status(xid) as status"""
+# Other indexes depend on this machine's collations and libraries, or on functions of the database.
+_PLAIN_INDEXES = """
+select indexrelid::int8, indexrelid::regclass::text from pg_index join pg_class c on c.oid = indexrelid
+  join pg_am am on am.oid = relam
+ where amname = 'btree' and relkind = 'i' and relpersistence = 'p' and indisvalid and indexrelid > 16383
+   and indexprs is null and indpred is null and 0 = all (indcollation) and 16384 > all (indclass) order by 2"""
 
 
 @dataclass(frozen=True)
-class _KnownState:
-    """A time, and the details of the dumps from that time by database."""
+class _KnownRows:
+    """The time, database and details of a dump."""
 
     time: datetime
-    dumps: Mapping[str, SourceDetails]
+    database: str
+    details: SourceDetails
 
 
 def verify_archive(
@@ -70,7 +84,8 @@ def verify_archive(
         windows = wal_archive.recovery_windows(records)
         if deep and windows:
             with findings.collect(f"point-in-time recovery of {stream}") as problems:
-                problems.extend(_recover_and_compare(archive, windows, _choose_state(archive, catalog, windows)))
+                problems.extend(verify_time(archive, windows, choose_time(windows)))
+                problems.extend(_verify_random_dump(archive, catalog, windows))
 
 
 def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
@@ -83,13 +98,71 @@ def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
             raise
 
 
-def _choose_state(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> _KnownState:
-    """Choose one of the last day's dumps that the WAL reaches or, if there is none, one of its marks."""
-    since, chance = max(window.end for window in windows) - _DAY, random.SystemRandom()
+def choose_time(windows: Sequence[RecoveryWindow]) -> datetime:
+    """Return any recoverable time of the WAL's last day, each with the same probability."""
+    end, chance = max(window.end for window in windows), random.SystemRandom()
+    pairs = {(max(old.time, end - _DAY), new.time) for window in windows for old, new in pairwise(window.marks)}
+    periods = [(start, stop - start) for start, stop in pairs if start < stop]
+    if not periods:
+        return end
+    ((start, length),) = chance.choices(periods, [length.total_seconds() for _, length in periods])
+    return start + length * chance.random()
+
+
+def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: datetime) -> list[str]:
+    """Recover to a time, and return how the result differs from what the primary reported or contradicts itself."""
+    window = wal_archive.windows_for(windows, time)[0]
+    label, indexes = f"{window.record.stream}, recovered to {format_timestamp_ms(time)}", 0
+    with recover(archive, window, time) as recovered:
+        with closing(PsycopgSession(recovered.scratch.dsn("template1").connect())) as session:
+            fingerprints.prepare_session(session)
+            commits, problems = _compare_commits(session, window.mark_before(time))
+            databases = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+        for database in databases:
+            with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
+                fingerprints.prepare_session(session)
+                session.execute("set enable_indexonlyscan = off")
+                fingerprints.take_fingerprint(session, content=False)
+                count, damaged = _check_indexes(session)
+            indexes += count
+            problems += [f"{database}: {text}" for text in damaged]
+    archive.reporter.note(
+        f"{label}: compared {commits} commits with the primary, read all tables and {indexes} indexes"
+    )
+    return [f"{label}: {problem}" for problem in problems]
+
+
+def _compare_commits(session: SqlSession, mark: WalMark) -> tuple[int, list[str]]:
+    if mark.commits is None:
+        return 0, []
+    first, last, expected = mark.commits
+    ((actual, forgotten),) = session.execute(_COMMITS.format(first=first, last=last))
+    if actual <= expected <= actual + forgotten:  # VACUUM may have truncated the commit log since
+        return actual, []
+    return actual, [f"{actual} of the transactions {first} to {last} are committed; on the primary, {expected} were"]
+
+
+def _check_indexes(session: SqlSession) -> tuple[int, list[str]]:
+    """Return the number of indexes that amcheck has compared with their tables, and its findings."""
+    if not _create_own_extension(session, "amcheck"):
+        return 0, []
+    indexes = session.execute(_PLAIN_INDEXES).fetchall()
+    reasons = {name: try_statement(session, f"select bt_index_check({int(oid)}, true)") for oid, name in indexes}
+    return len(indexes), [f"index {name} is damaged: {reason}" for name, reason in reasons.items() if reason]
+
+
+def _create_own_extension(session: SqlSession, name: str) -> bool:
+    neutralize_session(session)
+    try_statement(session, f"drop extension if exists {name}")
+    return not try_statement(session, f"create extension {name} schema pg_catalog")
+
+
+def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[_KnownRows]:
+    since = max(window.end for window in windows) - _DAY
     databases = {source: name for record in windows[0].records for source, name in record.databases.items()}
     # Between two timelines, a dump may have seen commits that the failover discarded.
     periods = [pair for window in windows for pair in pairwise(window.marks) if pair[0].timeline == pair[1].timeline]
-    states, verifier = [], signing.load_verifier(archive.config)
+    dumps, verifier = [], signing.load_verifier(archive.config)
     for point in catalog.points:
         if point.created < since or databases.keys().isdisjoint(source.name for source in point.complete_sources):
             continue
@@ -98,30 +171,28 @@ def _choose_state(archive: WalArchive, catalog: Catalog, windows: Sequence[Recov
                 with suppress(ValueError, TypeError):  # the server has reported something that is not a time
                     time = datetime.fromisoformat(source.details["snapshot"]["time"])
                     if any(before.time <= time <= after.time for before, after in periods):
-                        states.append(_KnownState(time, {databases[source.name]: source.details}))
-    marks = [_KnownState(mark.time, {}) for window in windows for mark in window.marks if mark.time >= since]
-    return chance.choice(states or marks)
+                        dumps.append(_KnownRows(time, databases[source.name], source.details))
+    return dumps
 
 
-def _recover_and_compare(archive: WalArchive, windows: Sequence[RecoveryWindow], known: _KnownState) -> list[str]:
-    label = f"{windows[0].record.stream}, recovered to {format_timestamp_ms(known.time)}"
-    outcome = "no rows were compared, because the WAL reaches no dump of the primary from the last day"
-    with recover(archive, wal_archive.windows_for(windows, known.time)[0], known.time) as recovered:
-        with recovered.scratch.dsn("template1").connect() as server:
-            databases = {name for name, is_open in server.execute(LIST_DATABASES) if is_open}
-        problems = []
-        for database in sorted({*databases, *known.dumps}):
-            with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
-                fingerprints.prepare_session(session)
-                if details := known.dumps.get(database):
-                    count, differences = compare_with_dump(session, details)
-                    problems += [f"{label}: {database}: {difference}" for difference in differences]
-                    total = len(details["fingerprint"]["tables"])
-                    outcome = f"compared {count} of {total} tables of {database} with its dump from that time"
-                else:
-                    fingerprints.take_fingerprint(session, content=False)
-    archive.reporter.note(f"{label}: read all tables; {outcome}")
-    return problems
+def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
+    stream, dumps = windows[0].record.stream, _reachable_dumps(archive, catalog, windows)
+    if not dumps:
+        archive.reporter.note(f"{stream}: no rows were compared: the WAL reaches no recent dump of the primary")
+        return []
+    dump = random.SystemRandom().choice(dumps)
+    with (
+        recover(archive, wal_archive.windows_for(windows, dump.time)[0], dump.time) as recovered,
+        closing(PsycopgSession(recovered.scratch.dsn(dump.database).connect())) as session,
+    ):
+        fingerprints.prepare_session(session)
+        count, differences = compare_with_dump(session, dump.details)
+    label = f"{stream}, recovered to {format_timestamp_ms(dump.time)}"
+    total = len(dump.details["fingerprint"]["tables"])
+    archive.reporter.note(
+        f"{label}: compared {count} of {total} tables of {dump.database} with its dump from that time"
+    )
+    return [f"{label}: {dump.database}: {difference}" for difference in differences]
 
 
 def compare_with_dump(session: ManagedSession, details: SourceDetails) -> tuple[int, list[str]]:
@@ -142,9 +213,7 @@ def _changed_since(session: SqlSession, xmin: int) -> set[str]:
     ((first,),) = session.execute(_FIRST_COMMIT.format(xmin=xmin))
     if first is None:
         return set()
-    neutralize_session(session)
     query = f"{_TABLES} and relpersistence = 'p'"
-    try_statement(session, "drop extension if exists pageinspect")
-    if not try_statement(session, "create extension pageinspect schema pg_catalog"):
+    if _create_own_extension(session, "pageinspect"):
         query += _CHANGED_SINCE.format(age=f"age('{int(first) % 2**32}'::xid)")
     return {name for (name,) in session.execute(query)}

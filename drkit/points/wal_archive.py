@@ -100,6 +100,12 @@ class RecoveryWindow:
         """Return the first mark at or after a time, or else the last one."""
         return next((mark for mark in self.marks if at and mark.time >= at), self.marks[-1])
 
+    def mark_before(self, at: datetime | None) -> WalMark:
+        """Return the last mark that a recovery to a time passes."""
+        after = self.mark_for(at)
+        passed = [mark for mark in self.marks if after.includes(mark) and mark.time <= (at or after.time)]
+        return passed[-1] if passed else self.base.end
+
 
 def chain_marks(records: Iterable[WalRecord], chain: str) -> list[WalMark]:
     """Return the marks of a chain in the order of the WAL."""

@@ -203,17 +203,21 @@ class PodDatabase:
                 "restore it through a connection string: clusters.….databases",
             )
         try:
-            with self._execute(["sh", "-c", 'df -Pk "$PGDATA"']) as running:
-                output = os.read(running.fileno(), _BLOCK).decode(errors="replace")
-                running.finish()
+            free = self.free_bytes()
         except SourceFailed as error:
             raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
-        free = parse_free_bytes(output)
         if free is not None and disk_bytes is not None and free < disk_bytes:
             raise PreflightFailed(
                 f"{self.display_name}: {free} bytes are free on the data volume; the database needs {disk_bytes}",
                 "enlarge the volume or the node's disk",
             )
+
+    def free_bytes(self, subdirectory: str = "") -> int | None:
+        """Return the free space in the data directory or a subdirectory, which may be on a volume of its own."""
+        with self._execute(["sh", "-c", f'df -Pk "$PGDATA"{subdirectory}']) as running:
+            output = os.read(running.fileno(), _BLOCK).decode(errors="replace")
+            running.finish()
+        return parse_free_bytes(output)
 
     def pg_restore(self, major: int) -> PodPgRestore:  # noqa: ARG002 - the pod has one version
         return PodPgRestore(

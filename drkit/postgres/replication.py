@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any
 from drkit.common import process
 from drkit.common.config.sections import Model
 from drkit.common.errors import PreflightFailed, SourceFailed
+from drkit.common.text_format import format_size
 from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
 
 if TYPE_CHECKING:
     import subprocess
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     import psycopg
@@ -41,11 +42,22 @@ _CONNECTION_DEFAULTS = {
 }
 _COMMIT = "select txid_current()"
 """Writes a commit record with a timestamp, and changes no data."""
+_RECENT_COMMITS = """
+select min(xid), max(xid), count(*) filter (where status = 'committed')
+  from txid_snapshot_xmin(txid_current_snapshot()) as oldest_open,
+       generate_series(greatest(oldest_open - 10000, 3), oldest_open - 1) as xid, txid_status(xid) as status
+ where status is not null"""
+_DROP_SLOT = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = %s"
+_DROP_ATTEMPTS = 50
 _OUTPUT_SETTINGS = frozenset(
     {"TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config", "search_path"}
     | {"lc_monetary", "lc_numeric", "lc_time"}
     | {"timezone_abbreviations", "extra_float_digits", "bytea_output", "xmlbinary"}
 )
+
+
+class SlotDropped(PreflightFailed):
+    """Archiving has stopped, because the slot was not safe for the server."""
 
 
 class WalMark(Model):
@@ -63,6 +75,8 @@ class WalMark(Model):
     """The content of the timeline's history file: each ancestor and the position at which it ended."""
     system: str
     segment_bytes: int
+    commits: tuple[int, int, int] | None = None
+    """The first and last of the latest transactions that had ended by ``time``, and how many of them committed."""
 
     @property
     def segment(self) -> int:
@@ -113,6 +127,8 @@ class WalPrimary:
     image: str = ""
     volume_bytes: int | None = None
     """The size of the volume that holds the WAL, if known."""
+    free_bytes: Callable[[], int | None] = lambda: None
+    """Returns the free space of that volume, if known."""
 
     @contextmanager
     def session(self) -> Iterator[Connection]:
@@ -133,13 +149,7 @@ class WalPrimary:
     def require_safe_settings(self, session: Connection) -> None:
         """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered."""
         settings: dict[str, str] = dict(session.execute("select name, setting from pg_settings").fetchall())
-        limit = int(settings.get("max_slot_wal_keep_size", -1)) * 1024**2
-        if limit < 0 or (self.volume_bytes and limit > self.volume_bytes // 2):
-            raise PreflightFailed(
-                f"{self.label}: max_slot_wal_keep_size is {'not set' if limit < 0 else 'more than half of the volume'},"
-                " so a replication slot could fill the server's disk while drkit is down",
-                "set it to a size that the disk can spare, such as 2GB (CloudNativePG: spec.postgresql.parameters)",
-            )
+        self._require_room_for_slot(session, settings)
         if "*" in settings["synchronous_standby_names"]:
             raise PreflightFailed(
                 f"{self.label}: synchronous_standby_names contains *, so drkit would count as a synchronous standby",
@@ -154,6 +164,26 @@ class WalPrimary:
             raise PreflightFailed(
                 f"{self.label}: the server's clock differs from this machine's by more than {_MAX_SKEW_SECONDS} s",
                 "enable NTP on both machines: timedatectl set-ntp true",
+            )
+
+    def _require_room_for_slot(self, session: Connection, settings: dict[str, str]) -> None:
+        limit = int(settings.get("max_slot_wal_keep_size", -1)) * 1024**2
+        if limit < 0 or (self.volume_bytes and limit > self.volume_bytes // 2):
+            raise PreflightFailed(
+                f"{self.label}: max_slot_wal_keep_size is {'not set' if limit < 0 else 'more than half of the volume'},"
+                " so a replication slot could fill the server's disk while drkit is down",
+                "set it to a size that the disk can spare, such as 2GB (CloudNativePG: spec.postgresql.parameters)",
+            )
+        # PostgreSQL enforces the limit only at checkpoints. The WAL that the slot retains now is on the disk already.
+        overshoot = int(settings["max_wal_size"]) * 1024**2
+        query = "select max(safe_wal_size) from pg_replication_slots where slot_name = %s"
+        ((remaining,),) = session.execute(query, [self.slot])
+        free = self.free_bytes()
+        if free is not None and free < (limit if remaining is None else min(limit, remaining)) + overshoot:
+            raise PreflightFailed(
+                f"{self.label}: less than {format_size(limit + overshoot)} (max_slot_wal_keep_size plus max_wal_size)"
+                " are free for WAL, so a replication slot could fill the server's disk while drkit is down",
+                "enlarge the volume or free some space, or lower these settings",
             )
 
     def profile(self, session: Connection) -> ServerProfile:
@@ -173,6 +203,7 @@ class WalPrimary:
     def mark(self, session: Connection) -> WalMark:
         """Write a mark into the WAL."""
         ((xid,),) = session.execute(_COMMIT)
+        (commits,) = session.execute(_RECENT_COMMITS)
         ((time,),) = session.execute("select clock_timestamp()")
         session.execute(_COMMIT)
         ((position, page, segment),) = session.execute(
@@ -186,7 +217,14 @@ class WalPrimary:
         # Makes the server flush up to the position, and proves that no failover came before the line above.
         session.execute(_COMMIT)
         return WalMark(
-            time=time, xid=xid, lsn=lsn, timeline=timeline, history=history, system=system, segment_bytes=segment
+            time=time,
+            xid=xid,
+            lsn=lsn,
+            timeline=timeline,
+            history=history,
+            system=system,
+            segment_bytes=segment,
+            commits=commits if commits[0] else None,
         )
 
     def identify(self, session: Connection) -> tuple[str, int, tuple[tuple[int, int], ...]]:
@@ -204,15 +242,24 @@ class WalPrimary:
         lines = re.findall(rb"^(\d+)\t([0-9A-F]+/[0-9A-F]+)", content, re.MULTILINE)
         return str(system), int(timeline), tuple((int(old), parse_lsn(end.decode())) for old, end in lines)
 
-    def create_slot(self, session: Connection) -> None:
-        """Create the slot, or recreate it if the server has invalidated it. Drop it if it is not safe to have one."""
-        drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = %s"
+    def drop_slot_if_unsafe(self, session: Connection) -> None:
+        """Disconnect the slot's client, drop the slot and raise ``SlotDropped``, unless the settings are safe."""
         try:
             self.require_safe_settings(session)
-        except PreflightFailed:
-            session.execute(f"{drop} and not active", [self.slot])
+        except PreflightFailed as error:
+            client = "select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name = %s"
+            for _ in range(_DROP_ATTEMPTS):
+                session.execute(f"{_DROP_SLOT} and not active", [self.slot])
+                if not session.execute(client, [self.slot]).rowcount:
+                    message = f"{error.message}; drkit has dropped its slot, and archives nothing until this is fixed"
+                    raise SlotDropped(message, error.hint) from error
+                process.pause(0.2)
             raise
-        session.execute(f"{drop} and wal_status = 'lost'", [self.slot])
+
+    def create_slot(self, session: Connection) -> None:
+        """Create the slot if that is safe, or recreate it if the server has invalidated it."""
+        self.drop_slot_if_unsafe(session)
+        session.execute(f"{_DROP_SLOT} and wal_status = 'lost'", [self.slot])
         session.execute(
             """select pg_create_physical_replication_slot(%s, true)
                 where not exists (select from pg_replication_slots where slot_name = %s)""",

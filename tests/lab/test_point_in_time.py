@@ -4,157 +4,41 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
-import tempfile
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
 
 from drkit.backup import final_backup, wal_archiver, wal_maintenance
 from drkit.backup.escrow.collect_keys import collect_key_material
-from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.sources.from_config import configured_sources
 from drkit.backup.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
 from drkit.backup.wal_recovery import recover
-from drkit.backup.wal_streams import configured_streams
-from drkit.backup.wal_verification import compare_with_dump
-from drkit.common import process
 from drkit.common.config.loader import load_config
-from drkit.common.errors import BackupFailed, NoSuchPoint, PreflightFailed, SourceFailed, VerificationFailed
-from drkit.common.progress import PlainReporter
+from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
 from drkit.lab import packages
-from drkit.lab import postgres as lab_postgres
-from drkit.lab.ports import free_port
-from drkit.points import signing
 from drkit.points.catalog import Catalog
-from drkit.points.wal_archive import WalArchive, recovery_windows, windows_for
+from drkit.points.wal_archive import WalArchive, recovery_windows
 from drkit.postgres import programs
-from drkit.postgres.connection import libpq_environment
-from drkit.postgres.database_access import NetworkDatabase, PsycopgSession
 from drkit.restore.databases.point_in_time import PointInTimeRecovery
 from drkit.restore.request import RestoreRequest
 from drkit.vault.borg import open_vaults
-from tests.contract.memory_vault import MemoryVault
-from tests.lab.site import Site, finish
+from tests.lab.archived_server import Shop, shop
+from tests.lab.site import finish
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
+    from pathlib import Path
 
-    from drkit.backup.wal_streams import WalStream
-    from drkit.common.source_details import SourceDetails
     from drkit.lab.postgres import LabPostgres
-    from drkit.points.wal_archive import WalRecord
 
 
-_NOTES = "select note from public.notes order by id"
-
-
-@dataclass
-class Shop:
-    """A server of its own. ``archive`` has vaults in memory; the commands of ``site`` use Borg."""
-
-    site: Site
-    server: LabPostgres
-    home: Path
-    archive: WalArchive
-    stack: ExitStack
-
-    @property
-    def stream(self) -> WalStream:
-        return configured_streams(self.archive.config)[0]
-
-    def sql(self, *statements: str, database: str = "shop") -> Any:
-        with self.server.dsn(database).connect() as session:
-            cursor = [session.execute(statement) for statement in statements][-1]
-            return cursor.fetchall()[0][0] if cursor.description else None
-
-    def configure(self, name: str, value: str) -> None:
-        self.sql(f"alter system set {name} = '{value}'", "select pg_reload_conf()")
-        until(lambda: self.sql(f"show {name}") == value, every=0.1)
-
-    def write(self, note: str, *, switch: bool = False) -> datetime:
-        """Commit a row, and return a time after it."""
-        self.sql(f"insert into notes (note) values ('{note}')", *(["select pg_switch_wal()"] if switch else []))
-        return datetime.now(UTC)
-
-    def dump_details(self) -> dict[str, Any]:
-        with open_dump(NetworkDatabase(self.server.dsn("shop"), None, ()), content=True) as dump:
-            while os.read(dump.fileno(), 65536):
-                pass
-            dump.finish()
-            return dump.details()
-
-    def records(self) -> list[WalRecord]:
-        return self.archive.read().streams["shop"]
-
-    def recovered(self, at: datetime | None = None) -> list[str]:
-        window = windows_for(recovery_windows(self.records()), at)[0]
-        with recover(self.archive, window, at) as server, server.scratch.dsn("shop").connect() as session:
-            return [note for (note,) in session.execute(_NOTES)]
-
-    def restored(self) -> list[str]:
-        """Return the rows in the target, and drop it."""
-        with self.site.connect("shop_restored") as session:
-            notes = [note for (note,) in session.execute(_NOTES)]
-            session.execute("insert into notes (note) values ('the target is writable')")
-        with self.site.connect("postgres") as session:
-            session.execute("drop database shop_restored with (force)")
-        return notes
-
-    def crash(self) -> None:
-        pid_file = self.home / "data/postmaster.pid"
-        os.kill(int(pid_file.read_text().split()[0]), signal.SIGQUIT)
-        until(lambda: not pid_file.exists())
-
-    def start_standby(self) -> LabPostgres:
-        """Start a standby that receives nothing after its base backup."""
-        data, user, standby = (
-            self.home / "standby",
-            programs.unprivileged_user(),
-            replace(self.server, port=free_port()),
-        )
-        with libpq_environment(self.server.dsn("shop")) as (env, _):
-            argv = [str(standby.bin_dir / "pg_basebackup"), "-D", str(data), "-c", "fast", "--no-sync"]
-            assert not process.run(argv, deadline=120, env={**env, "PGPASSWORD": standby.password}, user=user).status
-        (data / "standby.signal").touch()
-        with (self.home / "standby.log").open("wb") as log:
-            argv = [str(standby.bin_dir / "postgres"), "-F", "-D", str(data), "-p", str(standby.port), "-k", ""]
-            running = process.spawn([*argv, "-h", "127.0.0.1"], stdout=log, stderr=log, user=user)
-        self.stack.callback(process.stop, running)
-        programs.wait_until_ready(standby.dsn("shop"), running, self.home / "standby.log")
-        return standby
-
-
-@pytest.fixture
-def shop(
-    site: Site, lab_directory: Path, absent_database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Shop]:
-    for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
-        monkeypatch.setenv(name, site.env()[name])
-    site.write({"shop": "shop"}, targets={"shop": absent_database("shop_restored")})
-    text = site.config.read_text().replace("from-0.dsn}", "from-0.dsn}, continuous: true")
-    site.config.write_text(text.replace("lock_wait: 2", "lock_wait: 100"))
-    config = load_config(site.config)
-    signing.load_or_create_signer(config, may_create=True)
-    vaults = {name: MemoryVault(name) for name in config.vaults}
-    vaults["databases"].create()
-    with ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=lab_directory)))
-        directory.chmod(0o755)
-        primary = stack.enter_context(lab_postgres.server(directory))
-        (site.path / "from-0.dsn").write_text(primary.address("shop"))
-        shop = Shop(site, primary, directory / "postgres", WalArchive(config, vaults, PlainReporter()), stack)
-        shop.sql("create database shop", database="postgres")
-        shop.sql("create table notes (id serial primary key, note text)")
-        shop.configure("max_slot_wal_keep_size", "1GB")
-        yield shop
+__all__ = ["shop"]
 
 
 def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop: Shop) -> None:
@@ -273,27 +157,6 @@ def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Sh
     assert shop.sql(settings) == before
 
 
-def test_a_recovery_is_compared_with_the_dump_except_for_concurrent_commits(shop: Shop) -> None:
-    shop.sql(*(f"create {table} as select 1 as id" for table in ("table a", "table b", "unlogged table u")))
-    back_up_stream(shop.archive, shop.stream)
-    too_early = shop.write("first")
-    shop.write("second")
-    details = shop.dump_details()
-    shop.sql("begin", "delete from a", "savepoint s", "insert into b values (2)", "create table c ()", "commit")
-    results = {
-        too_early: (3, ["table public.notes has 1 rows, expected 2"]),
-        datetime.fromisoformat(details["snapshot"]["time"]): (3, []),
-        datetime.now(UTC): (1, []),
-    }
-    archive_now(shop.archive, shop.stream)
-    for at, expected in results.items():
-        with (
-            recover(shop.archive, recovery_windows(shop.records())[0], at) as server,
-            closing(PsycopgSession(server.scratch.dsn("shop").connect())) as session,
-        ):
-            assert compare_with_dump(session, cast("SourceDetails", details)) == expected
-
-
 def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
     shop.configure("wal_keep_size", "256MB")
     back_up_stream(shop.archive, shop.stream)
@@ -315,27 +178,6 @@ def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) ->
     assert shop.recovered() == ["replicated", "promoted", "last"]
     assert shop.recovered(after) == ["replicated", "promoted"]
     assert shop.recovered(before) == ["replicated", "lost in the failover"]
-
-
-def test_a_lost_slot_leaves_a_refused_gap_and_a_new_base_backup(shop: Shop) -> None:
-    back_up_stream(shop.archive, shop.stream)
-    shop.configure("max_slot_wal_keep_size", "16MB")
-    in_gap, *_ = [shop.write(note, switch=True) for note in "abc"]
-    assert shop.sql("checkpoint", "select wal_status from pg_replication_slots") == "lost"
-    shop.configure("max_slot_wal_keep_size", "1GB")
-    assert back_up_stream(shop.archive, shop.stream)[1] is not None
-    assert shop.recovered(datetime.now(UTC)) == ["a", "b", "c"]
-    with pytest.raises(NoSuchPoint, match="in a gap"):
-        PointInTimeRecovery(shop.archive, RestoreRequest(at=in_gap)).recover(Catalog())
-
-
-def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
-    archive_now(shop.archive, shop.stream)
-    until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
-    shop.configure("max_slot_wal_keep_size", "-1")
-    with pytest.raises(PreflightFailed, match="max_slot_wal_keep_size"):
-        archive_now(shop.archive, shop.stream)
-    assert shop.sql("select count(*) from pg_replication_slots") == 0
 
 
 def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -456,10 +298,3 @@ def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: py
     assert incremental is not None
     assert incremental.size < full.size / 2
     assert shop.recovered() == ["between", "after"]
-
-
-def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
-    with shop.stream.connect() as primary, primary.session() as session:
-        replace(primary, volume_bytes=2 * 1024**3).require_safe_settings(session)
-        with pytest.raises(PreflightFailed, match="more than half of the volume"):
-            replace(primary, volume_bytes=2 * 1024**3 - 2).require_safe_settings(session)
