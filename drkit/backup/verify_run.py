@@ -399,7 +399,8 @@ class VerifyRun:
             major = max(majors or programs.installed_server_versions(postgresql.bin_dirs), default=DEFAULT_MAJOR)
         else:
             return nullcontext()
-        return start.start_scratch_server(major, postgresql, self._config.staging, self._reporter)
+        extensions = source.details.get("versions", {}).get("extensions", ())
+        return start.start_for_extensions(major, postgresql, self._config.staging, self._reporter, extensions)
 
     def _check_contents(self, source: SourceEntry, api: KubeApi | None, task: Task) -> Sequence[str]:
         vault = self._vaults[source.vault]

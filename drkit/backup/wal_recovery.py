@@ -104,8 +104,9 @@ def _check_end(scratch: ScratchServer, window: RecoveryWindow, at: datetime | No
         session.execute("set datestyle = 'ISO'; set timezone = 'UTC'")
         ((position, last_commit, committed),) = session.execute(
             """select pg_last_wal_replay_lsn()::text, pg_last_xact_replay_timestamp(),
-                      txid_status(%s) = 'committed' """,
-            [window.mark_before(at).xid],
+                      case when %(xid)s < txid_snapshot_xmax(txid_current_snapshot())
+                           then txid_status(%(xid)s) = 'committed' end""",
+            {"xid": window.mark_before(at).xid},
         )
     lsn, last_commit = parse_lsn(position or "0/0"), last_commit or window.start
     reached_target = lsn >= after.lsn

@@ -27,7 +27,7 @@ from drkit.points.catalog import open_descriptor
 from drkit.postgres import fingerprints
 from drkit.postgres.database_access import PsycopgSession
 from drkit.postgres.source_settings import neutralize_session, set_statement
-from drkit.postgres.sql_session import try_statement
+from drkit.postgres.sql_session import StatementFailed, try_statement
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 _DAY = timedelta(days=1)
 _BLOCK = 256 * 1024
+_CORRUPTION = ("XX001", "XX002")
 _TABLES = "select oid::regclass::text from pg_class c where relkind = 'r'"
 _FIRST_COMMIT = """select min(xid) from generate_series({xmin}, txid_current() - 1) as xid
  where txid_status(xid) = 'committed' """
@@ -126,9 +127,7 @@ def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: da
                 count, damaged = _check_indexes(session)
             indexes += count
             problems += [f"{database}: {text}" for text in damaged]
-    archive.reporter.note(
-        f"{label}: compared {commits} commits with the primary, read all tables and {indexes} indexes"
-    )
+    archive.reporter.note(f"{label}: compared {commits} commits and {indexes} indexes, and read all tables")
     return [f"{label}: {problem}" for problem in problems]
 
 
@@ -147,8 +146,15 @@ def _check_indexes(session: SqlSession) -> tuple[int, list[str]]:
     if not _create_own_extension(session, "amcheck"):
         return 0, []
     indexes = session.execute(_PLAIN_INDEXES).fetchall()
-    reasons = {name: try_statement(session, f"select bt_index_check({int(oid)}, true)") for oid, name in indexes}
-    return len(indexes), [f"index {name} is damaged: {reason}" for name, reason in reasons.items() if reason]
+    problems = []
+    for oid, name in indexes:
+        try:
+            session.execute(f"select bt_index_check({int(oid)}, true)")
+        except StatementFailed as error:
+            if error.sqlstate not in _CORRUPTION:
+                raise
+            problems.append(f"index {name} is damaged: {error.reason}")
+    return len(indexes), problems
 
 
 def _create_own_extension(session: SqlSession, name: str) -> bool:
@@ -189,9 +195,7 @@ def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence
         count, differences = compare_with_dump(session, dump.details)
     label = f"{stream}, recovered to {format_timestamp_ms(dump.time)}"
     total = len(dump.details["fingerprint"]["tables"])
-    archive.reporter.note(
-        f"{label}: compared {count} of {total} tables of {dump.database} with its dump from that time"
-    )
+    archive.reporter.note(f"{label}: compared {count} of {total} tables of {dump.database} with a dump from that time")
     return [f"{label}: {dump.database}: {difference}" for difference in differences]
 
 

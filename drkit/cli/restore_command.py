@@ -335,7 +335,11 @@ def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSo
 
 def _advance_warnings(plan: RestorePlan, planner: RestorePlanner, selected: list[SelectedSource]) -> tuple[str, ...]:
     """Return the plan's warnings, and the risks that matter only before the restore and stay out of its report."""
-    return (*plan.warnings, *owner_code_warnings(plan, planner.load_details(selected).values()))
+    target, users = planner.config.clusters.get(plan.target), {}
+    for database in target.databases if target else ():
+        with suppress(ConfigurationError):  # a plan needs no secrets
+            users[database.name] = read_dsn(database, "databases").parameters.get("user", "")
+    return (*plan.warnings, *owner_code_warnings(plan, planner.load_details(selected).values(), users))
 
 
 def _require_volume_backups(plan: RestorePlan) -> None:

@@ -29,6 +29,7 @@ class SourceDetails(TypedDict, total=False):
     fingerprint: dict[str, Any]
     extensions: dict[str, Any]
     roles: list[str]
+    owners: list[str]
     encoding: str
     disk_bytes: int
     properties: dict[str, Any]

@@ -92,6 +92,7 @@ class DumpFacts:
     versions: dict[str, Any]
     extensions: dict[str, Any]
     roles: list[str]
+    owners: list[str]
     encoding: str
     disk_bytes: int
     properties: system_catalog.Properties
@@ -123,6 +124,7 @@ class DatabaseDump:
         self._tables = system_catalog.list_tables(session)
         self._sequences = system_catalog.list_sequences(session)
         self._roles = system_catalog.list_required_roles(session)
+        self._owners = system_catalog.list_owners(session)
         self._properties = system_catalog.read_properties(session)
         self._settings = read_source_settings(session)
         self._extensions = extensions.read_extension_facts(session)
@@ -169,6 +171,7 @@ class DatabaseDump:
             versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
             extensions=self._extensions,
             roles=self._roles,
+            owners=self._owners,
             encoding=server.encoding,
             disk_bytes=server.disk_bytes,
             properties=self._properties,

@@ -12,6 +12,7 @@ temporary SECURITY DEFINER function of that owner, in which PostgreSQL forbids c
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 from drkit.postgres import system_catalog
@@ -27,7 +28,7 @@ from drkit.postgres.sql_session import (
 from drkit.postgres.system_catalog import HAS_PLANNED_CODE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from drkit.common.source_details import SourceDetails
     from drkit.postgres.sql_session import ManagedSession, SqlSession
@@ -35,9 +36,9 @@ if TYPE_CHECKING:
 
 
 Fingerprint = dict[str, Any]
-"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?, "generated"?}``), ``sequences`` (name:
-``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and ``generated_columns``
-(name: digest)."""
+"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?, "generated"?, "nullable"?}``),
+``sequences`` (name: ``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and
+``generated_columns`` (name: digest)."""
 _CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
@@ -75,7 +76,8 @@ union all select format('grant select on %s to current_user', oid::regclass) fro
 _RELATIONS = f"""
 select format('%I.%I', n.nspname, c.relname), {{columns}}, c.oid::int8, pg_get_userbyid(c.relowner), {HAS_PLANNED_CODE},
        (select bool_and(rolsuper or rolname in (current_user, session_user)) from pg_roles where oid in (
-            c.relowner, case pg_get_userbyid(n.nspowner) when 'pg_database_owner' then d.datdba else n.nspowner end))
+            c.relowner, case pg_get_userbyid(n.nspowner) when 'pg_database_owner' then d.datdba else n.nspowner end)),
+       getdatabaseencoding()
   from pg_class c join pg_namespace n on n.oid = c.relnamespace join pg_database d on d.datname = current_database()
  where {{condition}}
    and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
@@ -93,7 +95,8 @@ _TABLES_WITH_GENERATED_COLUMNS = _RELATIONS.format(
 )
 # format() uses output functions, which only a superuser can define; a cast to text could be the owner's.
 _DIGEST = """select format('%s rows, checksum %s', count(*),
-    coalesce(sum(hashtextextended(format('%s', row({columns})) collate "C", 0)), 0)) from only {name} as v"""
+    coalesce(sum(hashtextextended({text} collate "C", 0)), 0)) from only {name} as v"""
+_DIGEST_TEXT = re.compile(r"(\d{1,20}) rows, checksum (-?\d{1,40})")
 
 
 def prepare_session(session: SqlSession) -> None:
@@ -157,6 +160,8 @@ def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowT
             result[table.name]["checksum"] = f"{_CHECKSUM_PREFIX}{totals[table.name].checksum}"
         if table.generated:
             result[table.name]["generated"] = table.generated
+        if table.nullable:
+            result[table.name]["nullable"] = table.nullable
         if table.partition_of:
             result[table.name]["partition_of"] = table.partition_of
     return result
@@ -201,8 +206,10 @@ def compare_computed(session: SqlSession, details: SourceDetails) -> list[str]:
     views, tables = (details["fingerprint"].get(key, {}) for key in ("materialized_views", "generated_columns"))
     label = "generated columns of {name}"
     return [
-        *_compare_computed(session, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
-        *_compare_computed(session, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes="a function changed"),
+        *_compare_computed(session, details, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
+        *_compare_computed(
+            session, details, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes="a function changed"
+        ),
     ]
 
 
@@ -226,16 +233,21 @@ def diff_fingerprints(expected: Fingerprint, actual: Fingerprint) -> list[str]:
             problems.append(f"table {name} is missing (expected {before[name]['rows']} rows)")
         elif name not in before:
             problems.append(f"table {name} was not expected ({after[name]['rows']} rows)")
-    groups: dict[str, list[str]] = {}
-    for name in sorted(before.keys() & after.keys()):  # a restore may move rows between partitions
-        groups.setdefault(before[name].get("partition_of", [name])[-1], []).append(name)
-    for root, names in groups.items():
+    for root, names in _group_partitions(before, sorted(before.keys() & after.keys())).items():
         (rows, checksum), (actual_rows, actual_checksum) = _sum_partitions(before, names), _sum_partitions(after, names)
         if rows != actual_rows:
             problems.append(f"table {root} has {actual_rows} rows, expected {rows}")
         elif None not in (checksum, actual_checksum) and checksum != actual_checksum:
             problems.append(f"table {root} has a different checksum")
     return problems + _diff_sequences_and_large_objects(expected, actual)
+
+
+def _group_partitions(tables: Mapping[str, Any], names: Iterable[str]) -> dict[str, list[str]]:
+    """Return the names by their root table, because a restore may move rows between partitions."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        groups.setdefault(tables.get(name, {}).get("partition_of", [name])[-1], []).append(name)
+    return groups
 
 
 def _sum_partitions(tables: Mapping[str, Any], names: Sequence[str]) -> tuple[int, object]:
@@ -289,14 +301,14 @@ def fingerprint_generated_columns(session: SqlSession, *, can_switch_role: bool)
 
 def _digest_relations(session: SqlSession, relations: str, *, can_switch_role: bool) -> dict[str, str | None]:
     digests: dict[str, str | None] = {}
-    for name, columns, oid, owner, has_code, is_trusted in session.execute(relations).fetchall():
+    for name, columns, oid, owner, has_code, is_trusted, encoding in session.execute(relations).fetchall():
         digests[name] = None
         if has_code or not (is_trusted or can_switch_role):
             continue
         session.execute("savepoint view")
         try:
             session.execute("set local lock_timeout = '2s'")  # a running REFRESH must not hold up the backup
-            query = _DIGEST.format(name=name, columns=columns)
+            query = _digest_query(name, columns, encoding)
             if not is_trusted:
                 query = _query_as_owner(session, query, name, oid, owner)
             digests[name] = session.execute(query).fetchall()[0][0]
@@ -307,6 +319,14 @@ def _digest_relations(session: SqlSession, relations: str, *, can_switch_role: b
         session.execute("release view")
         session.execute("deallocate all")
     return digests
+
+
+def _digest_query(name: str, columns: str, encoding: str) -> str:
+    """Return a query whose result is the same in the original encoding and in UTF8."""
+    text = f"format('%s', row({columns}))"
+    if encoding not in ("UTF8", "SQL_ASCII"):
+        text = f"encode(convert_to({text}, {quote_literal(encoding)}), 'hex')"
+    return _DIGEST.format(name=name, text=text)
 
 
 def _query_as_owner(session: SqlSession, query: str, name: str, oid: int, owner: str) -> str:
@@ -324,29 +344,41 @@ def _query_as_owner(session: SqlSession, query: str, name: str, oid: int, owner:
 
 
 def _compare_computed(
-    session: SqlSession, expected: Mapping[str, str | None], relations: str, *, label: str, causes: str
+    session: SqlSession,
+    details: SourceDetails,
+    expected: Mapping[str, str | None],
+    relations: str,
+    *,
+    label: str,
+    causes: str,
 ) -> list[str]:
     """Return a warning for each relation that is not known to hold its original values."""
     columns = {name: names for name, names, *_ in session.execute(relations).fetchall()} if expected else {}
     warnings = []
-    for name, recorded in expected.items():
-        what = label.format(name=name)
-        if recorded is None:
+    for root, names in _group_partitions(details["fingerprint"]["tables"], expected).items():
+        what, recorded = label.format(name=root), [digest for name in names if (digest := expected[name])]
+        if len(recorded) < len(names):
             warnings.append(f"{what}: computed again but not compared, because the backup could not read the original")
             continue
-        if name not in columns:
+        if not columns.keys() >= set(names):
             warnings.append(f"{what}: not compared, because the restore did not compute the values")
             continue
         try:
-            ((actual,),) = session.execute(_DIGEST.format(name=name, columns=columns[name]))
+            queries = (_digest_query(name, columns[name], details["encoding"]) for name in names)
+            actual = _sum_digests([session.execute(query).fetchall()[0][0] for query in queries])
         except StatementFailed as error:
             if not error.sqlstate:
                 raise
             warnings.append(f"{what}: not compared: {error.reason}")
             continue
-        if actual != recorded:
+        if actual != (original := _sum_digests(recorded)):
             warnings.append(
-                f"{what}: computed again, with other contents ({actual.partition(',')[0]}, had"
-                f" {recorded.partition(',')[0]}): {causes}, or they depend on the time or on a session's settings"
+                f"{what}: computed again, with other contents ({actual[0]} rows, had {original[0]} rows):"
+                f" {causes}, or they depend on the time or on a session's settings"
             )
     return warnings
+
+
+def _sum_digests(digests: Sequence[str]) -> tuple[int, int]:
+    matches = [match for digest in digests if (match := _DIGEST_TEXT.fullmatch(digest))]
+    return sum(int(match[1]) for match in matches), sum(int(match[2]) for match in matches)

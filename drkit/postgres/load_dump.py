@@ -25,6 +25,7 @@ from drkit.postgres.dump_format import (
 from drkit.postgres.refused_rows import (
     RowObstacle,
     add_not_valid,
+    allow_nulls_statement,
     load_accepted_rows,
     remove_obstacles,
     restore_obstacle,
@@ -213,6 +214,11 @@ class DumpLoad:
             entry = replace(entry, tablespace=b"")
         if entry.kind in _COLLATED:
             entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
+        table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
+        if nullable := self._details["fingerprint"]["tables"].get(table, {}).get("nullable"):
+            entry = replace(
+                entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
+            )
         if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
             move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
             entry = replace(entry, definition=entry.definition + self._toc.encode(move))

@@ -118,6 +118,13 @@ def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: s
     return (reason, obstacle.add) if reason else None
 
 
+def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:
+    """Return a statement that drops NOT NULL constraints which a table inherits. Version 18 refuses that."""
+    drops = ", ".join(f"alter {quote_identifier(column)} drop not null" for column in columns)
+    body = f"begin alter table only {table} {drops}; exception when invalid_table_definition then null; end"
+    return f"do {quote_literal(body)};\n"
+
+
 def add_not_valid(session: SqlSession, statement: str) -> str:
     """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
     match = _ADD_CONSTRAINT.match(statement)

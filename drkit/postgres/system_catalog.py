@@ -28,7 +28,11 @@ select format('%I.%I', n.nspname, c.relname), c.oid::int8,
        array(select attname::text from pg_attribute where attrelid = c.oid and attgenerated <> '' order by attname),
        exists (select from pg_inherits where inhrelid = c.oid),
        array(select relid::text from pg_partition_ancestors(c.oid) where relid <> c.oid),
-       c.relpersistence = 'u' and pg_is_in_recovery(), {HAS_PLANNED_CODE}
+       c.relpersistence = 'u' and pg_is_in_recovery(), {HAS_PLANNED_CODE},
+       array(select distinct a.attname::text from pg_inherits
+               join pg_attribute p on p.attrelid = inhparent and p.attnotnull
+               join pg_attribute a on a.attrelid = inhrelid and a.attname = p.attname and not a.attnotnull
+              where inhrelid = c.oid order by 1)
   from pg_class c join pg_namespace n on n.oid = c.relnamespace
  where c.relkind = 'r' and c.relpersistence <> 't'
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
@@ -128,6 +132,8 @@ class CatalogTable(NamedTuple):
     """The partitioned tables above this one. The root is last."""
     unlogged_on_standby: bool
     has_planned_code: bool
+    nullable: list[str]
+    """The columns that allow nulls although a parent's do not. pg_dump leaves that out."""
 
 
 @dataclass(frozen=True)
@@ -282,6 +288,15 @@ def list_required_roles(session: SqlSession) -> list[str]:
            )
            select rolname from pg_catalog.pg_roles where rolname !~ '^pg_'
               and oid in (table needed union (table parent intersect table privileged)) order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def list_owners(session: SqlSession) -> list[str]:
+    """Return the roles that own objects in the database, except the bootstrap superuser."""
+    rows = session.execute(
+        """select distinct pg_get_userbyid(refobjid) from pg_shdepend join pg_database d on d.oid = dbid
+            where datname = current_database() and deptype = 'o' order by 1"""
     )
     return [str(name) for (name,) in rows]
 

@@ -19,7 +19,7 @@ from drkit.postgres import programs
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.scratch.start import start_scratch_server
+from drkit.postgres.scratch.start import start_for_extensions
 from drkit.restore.databases import load_and_verify, target_database
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.target_database import TargetDatabase
@@ -62,6 +62,7 @@ class CaseServer:
             for (subscription,) in self.sql("select subname from pg_subscription", name):
                 self.sql(f"alter subscription {subscription} set (slot_name = none)", name)
                 self.sql(f"drop subscription {subscription}", name)
+            self.sql(f"alter database {name} is_template false", "postgres")
             self.sql(f"drop database {name} with (force)", "postgres")
 
     def create(self, script: str = "", options: str = "") -> None:
@@ -134,5 +135,6 @@ def assert_reported(items: list[Any], patterns: list[str]) -> None:
 def verify_deep(backup: CaseBackup) -> ContentReport:
     """Restore the backup into a scratch server."""
     major = programs.client_major(backup.entry.details)
-    with start_scratch_server(major, PostgresqlConfig(), None, PlainReporter()) as scratch:
+    extensions = backup.entry.details["versions"]["extensions"]
+    with start_for_extensions(major, PostgresqlConfig(), None, PlainReporter(), extensions) as scratch:
         return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)

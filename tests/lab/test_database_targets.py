@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from drkit.lab.postgres import LabPostgres
     from tests.lab.site import Site
 
 
@@ -30,3 +31,20 @@ def test_databases_are_restored_without_a_server(
         site.run("restore", "--to", "spare", *options)
         with site.connect(restored) as connection:
             assert connection.execute("select id from invoice").fetchall() == [(7,)]
+
+
+def test_an_owner_is_not_warned_of_their_own_code(
+    site: Site, postgres: LabPostgres, database: Callable[..., str]
+) -> None:
+    roles = "create role sole_owner login password 'secret'; create role mere_reader;"
+    name = database(
+        f"{roles} create table item (); alter table item owner to sole_owner; grant select on item to mere_reader"
+    )
+    site.write({"shop": name}, targets={"shop": "unused"})
+    site.run("backup")
+    plan = ("restore", "--to", "spare", "--plan", "--json")
+    assert "runs code of the database's owners" in site.run(*plan).out
+    (site.path / "to-0.dsn").write_text(postgres.address("unused", user="sole_owner", password="secret"))
+    assert "runs code" not in site.run(*plan).out
+    with site.connect(name) as connection:
+        connection.execute("drop table item; drop role sole_owner, mere_reader")

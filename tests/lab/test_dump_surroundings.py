@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.backup.verify_deep import ContentReport
 from drkit.cli.checks import service_checks
 from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
@@ -329,5 +330,34 @@ def test_timescaledb(source: CaseServer, lab_directory: Path, tmp_path: Path, ex
         server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
         assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
         assert server.sql("table pg_db_role_setting") == []
-    with pytest.raises(PreflightFailed, match="a scratch server cannot test"):
+    assert verify_deep(backup) == ContentReport()
+
+
+def test_verification_names_a_missing_timescaledb(source: CaseServer, tmp_path: Path) -> None:
+    source.create()
+    backup = back_up(source.access(), tmp_path)
+    backup.entry.details["versions"]["extensions"]["timescaledb"] = "0.1"
+    backup.entry.details["extensions"]["needed_for_rows"].append("timescaledb")
+    with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
         verify_deep(backup)
+
+
+def test_computed_text_is_compared_across_encodings(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(
+        """create function twice(word text) returns text immutable return word || word;
+        create table word (spelling text, doubled text generated always as (twice(spelling)) stored);
+        insert into word values ('größe'); create materialized view stale as table word;
+        update word set spelling = 'grüße'; create materialized view fresh as table word""",
+        "template template0 encoding LATIN1 locale 'C'",
+    )
+    target.create()
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported([*result.refused, *result.warnings], ["view public.stale: computed again, with other contents"])
+
+
+def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create table item ()", "is_template true connection limit 7")
+    backup = back_up(source.access(), tmp_path)
+    backup.restore(target.access())
+    assert load_and_verify.restore_properties(backup.target(target.access())) == []
+    assert target.sql(f"select datistemplate, datconnlimit from pg_database where datname = '{NAME}'") == [(True, 7)]

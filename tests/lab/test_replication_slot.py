@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 __all__ = ["shop"]
 
 
+_NEEDED = 3 * 1024**3
+"""The limit of the slot plus ``max_wal_size``."""
 _SLOTS = "select count(*) from pg_replication_slots"
 
 
@@ -83,8 +85,7 @@ def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(sho
 def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool
 ) -> None:
-    shop.configure("max_wal_size", "32MB")
-    connect, capacity = WalStream.connect, shop.sql("select pg_database_size('shop')") + 1060 * 1024**2
+    connect, capacity = WalStream.connect, shop.sql("select pg_database_size('shop')") + _NEEDED + 4 * 1024**2
 
     @contextmanager
     def connect_to_small_volume(stream: WalStream) -> Iterator[WalPrimary]:
@@ -108,9 +109,8 @@ def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
 
 
 def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:
-    shop.configure("max_wal_size", "32MB")
     with shop.stream.connect() as primary, primary.session() as session:
-        tight = replace(primary, free_bytes=lambda: 1024**3)
+        tight = replace(primary, free_bytes=lambda: _NEEDED - 32 * 1024**2)
         primary.create_slot(session)
         with pytest.raises(PreflightFailed, match="are free for WAL"):
             tight.require_safe_settings(session)

@@ -99,7 +99,13 @@ def docker_cli(environment: Mapping[str, str]) -> DockerCli:
 
 @contextmanager
 def start_container_server(
-    major: int, image: str, parent: Path | None, reporter: Reporter, seed: ScratchSeed | None = None
+    major: int,
+    image: str,
+    parent: Path | None,
+    reporter: Reporter,
+    seed: ScratchSeed | None = None,
+    *,
+    settings: Mapping[str, str] | None = None,
 ) -> Iterator[ScratchServer]:
     """Start a scratch server in a container. Leaving the block deletes the container and its data.
 
@@ -126,7 +132,7 @@ def start_container_server(
         recovery = seed.prepare(dumps / "seed", directory, copy_to=_DATA) if seed else ""
         with log.open("wb") as output:
             running = process.spawn(
-                [*docker.command, *run_arguments(root.name, image, directory, dumps, recovery)],
+                [*docker.command, *run_arguments(root.name, image, directory, dumps, recovery, settings=settings)],
                 env=process.clean_environment(),
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -153,7 +159,15 @@ def _workspace_parent(parent: Path | None) -> Path:
     return Path(tempfile.gettempdir()).absolute()
 
 
-def run_arguments(name: str, image: str, directory: Path, dumps: Path, recovery: str = "") -> list[str]:
+def run_arguments(
+    name: str,
+    image: str,
+    directory: Path,
+    dumps: Path,
+    recovery: str = "",
+    *,
+    settings: Mapping[str, str] | None = None,
+) -> list[str]:
     """Return the arguments for a container without network, privileges or logs.
 
     ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
@@ -165,9 +179,10 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, recovery:
     options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
     options += ["--mount", f'type=bind,"source={path}","target={path}"']
     options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
+    empty_server = postgres_command("postgres", _DATA, directory, settings)
     script = _SCRIPT.format(
         initdb="" if recovery else shlex.join(initdb_command("initdb", _DATA)),
-        postgres=shlex.join(["sh", "-c", recovery] if recovery else postgres_command("postgres", _DATA, directory)),
+        postgres=shlex.join(["sh", "-c", recovery] if recovery else empty_server),
     )
     return [*options, image, "-c", script]
 

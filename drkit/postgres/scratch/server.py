@@ -103,10 +103,11 @@ def initdb_command(program: str, data: str) -> list[str]:
     return [program, "-D", data, "-U", _USER, "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"]
 
 
-def postgres_command(program: str, data: str, directory: Path) -> list[str]:
+def postgres_command(program: str, data: str, directory: Path, extra: Mapping[str, str] | None = None) -> list[str]:
     """Return the command that starts the server with its socket in ``directory``."""
-    settings = [argument for name, value in _SETTINGS.items() for argument in ("-c", f"{name}={value}")]
-    return [program, "-D", data, "-k", str(directory), *settings]
+    settings = {**_SETTINGS, **(extra or {})}
+    options = [argument for name, value in settings.items() for argument in ("-c", f"{name}={value}")]
+    return [program, "-D", data, "-k", str(directory), *options]
 
 
 @dataclass(frozen=True, kw_only=True)

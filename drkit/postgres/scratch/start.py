@@ -10,12 +10,12 @@ import os
 import pwd
 import shlex
 import tempfile
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.common import process
-from drkit.common.errors import PreflightFailed
+from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import workspace
 from drkit.postgres import programs
 from drkit.postgres.programs import START_SECONDS, wait_until_ready
@@ -23,7 +23,7 @@ from drkit.postgres.scratch import container, sandbox_command
 from drkit.postgres.scratch.server import ScratchServer, initdb_command, postgres_command
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from drkit.common.config.sections import PostgresqlConfig
@@ -32,6 +32,11 @@ if TYPE_CHECKING:
     from drkit.postgres.scratch.server import ScratchSeed
 
 
+_TIMESCALEDB_SETTINGS = {
+    "shared_preload_libraries": "timescaledb",
+    "timescaledb.max_background_workers": "0",
+    "timescaledb.telemetry_level": "off",
+}
 _DICTIONARIES = Path("/var/cache/postgresql")
 _SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace in it is private
 
@@ -44,6 +49,8 @@ def start_local_server(
     parent: Path | None,
     sandbox: Sandbox,
     seed: ScratchSeed | None = None,
+    *,
+    settings: Mapping[str, str] | None = None,
 ) -> Iterator[ScratchServer]:
     """Start a sandboxed server from ``bin_dir``. Leaving the block deletes the server and its data.
 
@@ -64,7 +71,7 @@ def start_local_server(
             return [*sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets), str(path)]
 
         argv = sandbox.prefix(read=[*_installation_dirs(bin_dir), _DICTIONARIES], write=[directory])
-        argv += _prepare_data(bin_dir, directory, sandbox.user, seed)
+        argv += _prepare_data(bin_dir, directory, sandbox.user, seed, settings)
         log.touch(mode=0o600)
         with log.open("wb") as output:
             running = process.spawn(argv, stdout=output, stderr=output)
@@ -79,12 +86,14 @@ def start_local_server(
             process.stop(running, grace_period=START_SECONDS)
 
 
-def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | None) -> list[str]:
+def _prepare_data(
+    bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | None, settings: Mapping[str, str] | None
+) -> list[str]:
     """Create the server's files and return the command that starts it."""
     data = directory / "data"
     if seed is None:
         _run_initdb(bin_dir, data, user)
-        return postgres_command(str(bin_dir / "postgres"), str(data), directory)
+        return postgres_command(str(bin_dir / "postgres"), str(data), directory, settings)
     os.chown(directory, os.geteuid(), -1)  # no other process may change paths while drkit writes
     script = seed.prepare(data, directory)
     if user is not None:
@@ -135,7 +144,13 @@ def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
 
 
 def start_scratch_server(
-    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | None = None
+    major: int,
+    config: PostgresqlConfig,
+    parent: Path | None,
+    reporter: Reporter,
+    seed: ScratchSeed | None = None,
+    *,
+    settings: Mapping[str, str] | None = None,
 ) -> AbstractContextManager[ScratchServer]:
     """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
 
@@ -143,6 +158,7 @@ def start_scratch_server(
         major: the exact major version, since a restore into another version would not verify this one.
         parent: the staging directory, if configured.
         seed: a base backup to recover. Without it, the server is empty.
+        settings: additional settings of an empty server.
 
     Raises:
         PreflightFailed: neither sandboxed programs nor a container are available for this version.
@@ -151,11 +167,28 @@ def start_scratch_server(
     bin_dir = programs.find_server_bin_dir(major, bin_dirs)
     if bin_dir is not None:
         try:
-            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox_command.find_sandbox(), seed)
+            sandbox = sandbox_command.find_sandbox()
+            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed, settings=settings)
         except PreflightFailed as error:
             if not container.engine_version():
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
                 ) from error
     image = config.scratch_image.replace("{major}", str(major))
-    return container.start_container_server(major, image, parent, reporter, seed)
+    return container.start_container_server(major, image, parent, reporter, seed, settings=settings)
+
+
+@contextmanager
+def start_for_extensions(
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, extensions: Collection[str]
+) -> Iterator[ScratchServer]:
+    """Start an empty scratch server that preloads what these extensions need, if it is installed."""
+    with ExitStack() as stack:
+        settings = _TIMESCALEDB_SETTINGS if "timescaledb" in extensions else None
+        try:
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, settings=settings))
+        except DrkitError:
+            if settings is None:
+                raise
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
+        yield scratch

@@ -10,7 +10,7 @@ from drkit.restore.engine.step_graph import DatabaseDetails, PlannedSource, Rest
 from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from drkit.points.descriptor import SourceEntry
@@ -109,19 +109,28 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
         )
 
 
-def owner_code_warnings(restore_plan: RestorePlan, sources: Iterable[SourceEntry]) -> list[str]:
-    """Warn about dumps that go into an existing server and may hold code of roles other than the superuser.
+def owner_code_warnings(
+    restore_plan: RestorePlan, sources: Iterable[SourceEntry], users: Mapping[str, str]
+) -> list[str]:
+    """Warn about dumps that go into an existing server and may hold code of roles other than the restoring user.
 
     PostgreSQL evaluates constraints and generated columns as the user who loads the rows. ``SET ROLE`` is no
     protection, because that code can reset it.
+
+    Args:
+        users: the user in the connection string of each of the target's databases.
     """
-    by_dsn = {step.details.source for step in restore_plan.steps if step.action == LOAD}
+    by_dsn = {
+        step.details.source: users.get(step.details.database, "")
+        for step in restore_plan.steps
+        if step.action == LOAD and isinstance(step.details, DatabaseDetails)
+    }
     names = [
         source.name
         for source in sources
         if source.kind == "database"
         and (restore_plan.mode == PARTIAL or source.name in by_dsn)
-        and len(source.details.get("roles", ())) > 1  # the bootstrap superuser is always one
+        and set(source.details.get("owners", source.details.get("roles", ()))) - {by_dsn.get(source.name)}
     ]
     if not names:
         return []

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.wal_maintenance import ContinuousStatus
 from drkit.common import state
 from drkit.common.config.model import Config
 from drkit.common.progress import TextLog
@@ -348,3 +349,13 @@ def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_pa
     assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == [
         "backup/cluster"
     ]
+
+
+def test_activity_shows_the_wal_lag_and_an_unknown_rto() -> None:
+    failed_restore = RestoreFacts("spare", "r1", "2026-03-01T00:00:00Z", "etcd", 12.0, None, finished=False)
+    streams = (ContinuousStatus(source="database/a", lag_seconds=31), ContinuousStatus(source="database/b"))
+    facts = make_facts(GOOD_POINT, restores=(failed_restore,), continuous=streams)
+    activity = dict(status_report.summarize_activity(assess_status(facts)))
+    assert activity["RTO of the last restore"] == "unknown: it was not complete"
+    assert (activity["WAL lag of database/a"], activity["WAL lag of database/b"]) == ("31 s", "unknown")
+    assert ("RTO of the last restore", "never") in status_report.summarize_activity(assess_status(make_facts()))

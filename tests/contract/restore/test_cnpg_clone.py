@@ -1,0 +1,85 @@
+"""A recovered server is cloned only if the cluster's image sorts text as the original did."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.client import HttpApi
+from drkit.cluster.kube.transport import HttpTransport
+from drkit.restore.databases.cnpg_clone import create_or_clone, unless_cloned
+from drkit.restore.databases.cnpg_spec import build_replacement
+from drkit.restore.engine.executor import StepAction
+from drkit.restore.engine.step_graph import RolesDetails
+from drkit.restore.nodes.stale_objects import CLUSTERS, PODS, SECRETS
+from tests.certificates import Authority
+from tests.contract.api_server import LIST_VERBS, MemoryApi
+from tests.contract.cluster.test_kube_client import StoppedClock
+from tests.contract.restore.test_cnpg_recreate import MAIN, memory_server, names, start_primary
+from tests.lab.dump_routes import start_server
+from tests.lab.fake_pod import LocalPod
+from tests.unit.restore.test_cnpg_recreate import ID, cluster, secret
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import Object
+
+__all__ = ["memory_server"]
+
+SERVICES = Resource("", "v1", "services", "Service", True, LIST_VERBS)
+POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy", True, LIST_VERBS)
+
+
+class ClusterWithDonor(HttpApi):
+    """An API whose pods start at once. A local server, which has the recovered files already, is the donor."""
+
+    def __init__(self, server: MemoryApi, donor: LocalPod) -> None:
+        clock = StoppedClock()
+        super().__init__(HttpTransport(server.access, clock, clock.pause))
+        self._server, self._donor = server, donor
+
+    def get(self, path: str) -> Object:
+        if "/clusters/" in path and self._server.objects[CLUSTERS.path] and "main-db-1" not in names(self._server, PODS):
+            start_primary(self._server)
+        found = super().get(path)
+        return {**found, "status": {"phase": "Running"}} if "/pods/" in path else found
+
+    def execute(self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False) -> Any:
+        is_upload = any("tar -x" in argument for argument in argv)
+        return self._donor.execute(namespace, pod, container, ["true"] if is_upload else argv, stdin=stdin)
+
+
+@pytest.mark.parametrize(("version", "bootstrap"), [("", "pg_basebackup"), (", version = '1'", "initdb")])
+def test_another_collation_version_falls_back_to_dumps(
+    memory_server: MemoryApi, lab_directory: Path, tmp_path: Path, version: str, bootstrap: str
+) -> None:
+    memory_server.objects.clear()
+    memory_server.objects[CLUSTERS.path] = []
+    memory_server.resources += [SERVICES, POLICIES]
+    certificate = {"tls.crt": Authority("main-db", datetime.now(UTC) + timedelta(days=1)).pem.decode()}
+    memory_server.add(SECRETS, *(secret(f"main-db-{name}", **certificate) for name in ("server", "ca", "replication")))
+    (tmp_path / "base.tar").touch()
+    physical = {"file": str(tmp_path / "base.tar"), "image": "postgresql", "architecture": "any"}
+    roles, warnings = RolesDetails(source="globals", all=True, cluster=str(MAIN)), list[str]()
+    context = SimpleNamespace(
+        plan=SimpleNamespace(details_of=lambda *_: [roles]),
+        sources={"globals": SimpleNamespace(details={"physical": physical})},
+    )
+    call: Any = SimpleNamespace(restore=ID, warn=warnings.append, note=print, step=SimpleNamespace(details=roles))
+    with start_server(lab_directory) as donor:
+        donor.create(f"""create collation german (provider = icu, locale = 'de' {version});
+            create table word (spelling text collate german primary key)""")
+        api = ClusterWithDonor(memory_server, LocalPod(donor.postgres, donor.directory / "postgres"))
+        replacement = build_replacement(cluster(), [], {}, ID)
+        result = create_or_clone(cast("Any", api), cast("Any", context), call, MAIN, replacement)
+    assert list(memory_server.objects[CLUSTERS.path][0]["spec"]["bootstrap"]) == [bootstrap]
+    assert [names(memory_server, kind) for kind in (PODS, SERVICES, POLICIES)] == [["main-db-1"], [], []]
+    assert ["another version of the collation german" in text for text in warnings] == ([True] if version else [])
+    call.results = {"create": result}
+    assert unless_cloned(StepAction(lambda _: {"loaded": True})).run(call) == ({"loaded": True} if version else None)
