@@ -61,6 +61,7 @@ _NEEDS_ENVIRONMENT = re.compile(
 )
 """A scratch server has no network, and none of the original's files, locales or preloaded libraries."""
 _NEEDS_PRELOADING = re.compile(r'extension "\w+" must be preloaded')
+_TABLE_PARTS = ("default of ", "constraint ", "values of ")
 
 DEFAULT_MAJOR = 17
 """The PostgreSQL version for a role dump if neither a database dump nor a local server determines it."""
@@ -234,7 +235,8 @@ def _untestable_objects(loaded: LoadResult, locale_error: str) -> list[RefusedOb
     """Return the objects that were refused because the scratch server is unlike the original, and their dependents."""
     untested: list[RefusedObject] = []
     refused_extensions = loaded.refused_extensions
-    for item in loaded.refused:
+    # Parts of a table's definition are reported before the objects that they need.
+    for item in sorted(loaded.refused, key=lambda item: item.what.startswith(_TABLE_PARTS)):
         is_dependent = any(_may_depend_on(item, earlier) for earlier in untested)
         needs_locale = locale_error and not item.what.startswith("foreign key")
         if item in refused_extensions or is_dependent or needs_locale or _NEEDS_ENVIRONMENT.match(item.reason):
@@ -320,9 +322,9 @@ def _create_owner_roles(server: psycopg.Connection[tuple[Any, ...]], names: Iter
 class _BackgroundDigester:
     """A thread that digests the data script that a program prints."""
 
-    def __init__(self, stream: IO[bytes]) -> None:
+    def __init__(self, stream: IO[bytes], source: SourceEntry) -> None:
         self._stream = stream
-        self._digester = table_digests.ScriptDigester()
+        self._digester = table_digests.ScriptDigester(source.details["fingerprint"]["tables"])
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
@@ -351,7 +353,7 @@ def _load_and_digest(
 
     def read() -> Generator[bytes]:
         blocks = checked_blocks(vault, source, task, None)
-        return blocks if archived else _tee_to_digester(blocks, to_script, archived)
+        return blocks if archived else _tee_to_digester(blocks, to_script, source, archived)
 
     with ExitStack() as stack:
         directory = None
@@ -359,7 +361,8 @@ def _load_and_digest(
             directory = stack.enter_context(unpack_dump(vault, source, scratch.dumps, task))
             # pg_restore may run as the server's user. The enclosing directory is private.
             process.run(["chmod", "--recursive", "a+rX", str(directory.parent)], deadline=_CHMOD_SECONDS)
-            archived.update(_digest_output("pg_restore", [*to_script, str(directory)], process.clean_environment()))
+            argv = [*to_script, str(directory)]
+            archived.update(_digest_output("pg_restore", argv, process.clean_environment(), source))
         dump = stack.enter_context(closing(StoredDump(directory or read, source.size)))
         load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, source.details)
         load.create_tables()
@@ -368,13 +371,16 @@ def _load_and_digest(
 
 
 def _tee_to_digester(
-    blocks: Generator[bytes], to_script: Sequence[str], digests: dict[str, table_digests.TableDigest]
+    blocks: Generator[bytes],
+    to_script: Sequence[str],
+    source: SourceEntry,
+    digests: dict[str, table_digests.TableDigest],
 ) -> Generator[bytes]:
     """Yield the blocks of a dump, and fill ``digests`` after the last one."""
     sink = PipedProcess(to_script, process.clean_environment(), output=True, name="pg_restore")
     try:
         assert sink.child.stdout is not None  # noqa: S101 - started with a pipe
-        digester = _BackgroundDigester(sink.child.stdout)
+        digester = _BackgroundDigester(sink.child.stdout, source)
         for block in blocks:
             sink.write(block)
             yield block
@@ -394,14 +400,17 @@ def _digest_restored_data(
         accepted = system_catalog.read_output_settings(connection)
     with libpq_environment(scratch.dsn(name)) as (env, _):
         env["PGOPTIONS"] = " ".join(f"-c {name}={value}" for name, value in accepted.items())
-        return _digest_output("pg_dump", [*pg_dump, "--data-only", "--load-via-partition-root", "--no-password"], env)
+        argv = [*pg_dump, "--data-only", "--load-via-partition-root", "--no-password"]
+        return _digest_output("pg_dump", argv, env, source)
 
 
-def _digest_output(name: str, argv: list[str], env: dict[str, str]) -> dict[str, table_digests.TableDigest]:
+def _digest_output(
+    name: str, argv: list[str], env: dict[str, str], source: SourceEntry
+) -> dict[str, table_digests.TableDigest]:
     sink = PipedProcess(argv, env, output=True, name=name)
     try:
         assert sink.child.stdout is not None  # noqa: S101 - started with a pipe
-        digester = _BackgroundDigester(sink.child.stdout)
+        digester = _BackgroundDigester(sink.child.stdout, source)
         digests = digester.result()
         sink.finish()
     finally:

@@ -35,14 +35,14 @@ SAFE_SETTINGS = {
 }
 """Overrides for ``ALTER DATABASE … SET``, with which an owner could change the meaning of drkit's statements."""
 # Other users keep the role: they may depend on it for their privileges, and an administrator made them its members.
-_UNDO_DATABASE_ROLE = """
+UNDO_DATABASE_ROLE = """
 select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
  where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
    and (select rolsuper from pg_roles where rolname = session_user)"""
 _APPLY_SAFE_SETTINGS = (
     "set local statement_timeout = 0;"
     + "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items())
-    + _UNDO_DATABASE_ROLE
+    + UNDO_DATABASE_ROLE
 )
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 PRE_DATA, DATA, POST_DATA = 2, 3, 4
 TABLE_DATA = "TABLE DATA"
 SEQUENCE_SET = "SEQUENCE SET"
+GENERATED_VALUES = "values of generated column"
 _NO_SECTION = 1
 _SETUP_KINDS = ("ENCODING", "STDSTRINGS", "SEARCHPATH")
 _CUSTOM = 1
@@ -42,8 +43,11 @@ _TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
 _NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
 """Reserved since version 16. pg_dump prints keywords in upper case, so this is a name."""
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
+_CREATE_DOMAIN = re.compile(r'CREATE DOMAIN ((?:"[^"]*"|[^" ])+) AS ')
+_NAME_AND_TYPE = r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)'
+_GENERATED_COLUMN = re.compile(rf"{_NAME_AND_TYPE} GENERATED ALWAYS AS \(")
 _COLUMN_DEFAULT = re.compile(
-    r'((?:"[^"]*")++|[^\sA-Z"]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+) DEFAULT (.*?)'
+    rf"{_NAME_AND_TYPE} DEFAULT (.*?)"
     r'((?:(?: CONSTRAINT (?:"[^"]*"|[^\s"])+)? NOT NULL(?: NO INHERIT)?)?(?: COLLATE [^\s)]+)?)',
     re.DOTALL,
 )
@@ -173,16 +177,24 @@ def list_items(statement: str) -> Iterator[str]:
         depth += {"(": 1, ")": -1}.get(token, 0)
 
 
-def split_expressions(definition: str) -> tuple[str, dict[str, str]]:
-    """Return a table's definition without defaults and checks, and the statements that add them, by description."""
+def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[str, str]]:
+    """Return a table or domain without defaults and checks, and the statements that add them, by description.
+
+    Args:
+        generated: also turn generated columns into ordinary ones.
+    """
     table = _CREATE_TABLE.match(definition)
     if table is None:
-        return definition, {}
+        return _split_domain(definition)
     items, columns, statements = list(list_items(definition)), [], {}
     for item in map(str.strip, items):
         if item.startswith("CONSTRAINT "):
             name = item.removeprefix("CONSTRAINT ").partition(" CHECK ")[0]
             statements[f"constraint {name} of {table[1]}"] = f"ALTER TABLE {table[1]} ADD {item};"
+        elif generated and (column := _GENERATED_COLUMN.match(item)):
+            columns.append(f"{column[1]} {column[2]}")
+            statement = f"ALTER TABLE {table[1]} DROP {column[1]}, ADD {item};"
+            statements[f"{GENERATED_VALUES} {table[1]}.{column[1]}"] = statement
         elif column := _COLUMN_DEFAULT.fullmatch(item):
             name, kind, default, options = column.groups()
             columns.append(f"{name} {kind}{options}")
@@ -190,6 +202,20 @@ def split_expressions(definition: str) -> tuple[str, dict[str, str]]:
         else:
             columns.append(item)
     return table[0] + ", ".join(columns) + definition[table.end() + len(",".join(items)) :], statements
+
+
+def _split_domain(definition: str) -> tuple[str, dict[str, str]]:
+    domain = _CREATE_DOMAIN.match(definition)
+    if domain is None:
+        return definition, {}
+    head, *constraints = definition.strip().removesuffix(";").split("\n\tCONSTRAINT ")
+    head, _, default = head.partition(" DEFAULT ")
+    alter = f"ALTER DOMAIN {domain[1]}"
+    statements = {f"default of {domain[1]}": f"{alter} SET DEFAULT {default};"} if default else {}
+    for constraint in constraints:
+        name = constraint.partition(" CHECK ")[0]
+        statements[f"constraint {name} of {domain[1]}"] = f"{alter} ADD CONSTRAINT {constraint};"
+    return f"{head};\n", statements
 
 
 def _integer(value: int) -> bytes:

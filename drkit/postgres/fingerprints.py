@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 
 Fingerprint = dict[str, Any]
-"""Keys: ``tables`` (name: ``{"rows", "checksum"?, "partition_of"?, "generated"?, "nullable"?}``),
-``sequences`` (name: ``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and
-``generated_columns`` (name: digest)."""
+"""Keys: ``tables`` (name: ``rows``, ``checksum`` if any, and lists from ``CatalogTable``), ``sequences`` (name:
+``[last, used, step]``), ``large_objects`` (their number), ``materialized_views`` and ``generated_columns``
+(name: digest)."""
 _CHECKSUM_PREFIX = "md5-64-sum:"
 
 # These settings make a row's text form independent of the server's configuration.
@@ -115,7 +115,7 @@ def take_fingerprint(session: ManagedSession, *, content: bool, original: Source
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
     if original is not None:
         tables = [
-            _without_generated_columns(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables
+            _with_recorded_columns(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables
         ]
         encoding = original["encoding"]
     totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
@@ -134,9 +134,10 @@ def take_fingerprint(session: ManagedSession, *, content: bool, original: Source
     return {"tables": table_fingerprints(tables, {**totals, **scans}), "large_objects": count_large_objects(session)}
 
 
-def _without_generated_columns(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
-    """Leave out the generated columns that the load had to turn into ordinary ones."""
-    return table._replace(columns=[name for name in table.columns if name not in recorded.get("generated", ())])
+def _with_recorded_columns(table: CatalogTable, recorded: Mapping[str, Any]) -> CatalogTable:
+    """Hash the same columns as the backup, although the load may have turned generated ones into ordinary ones."""
+    columns = [name for name in table.columns if name not in recorded.get("generated", ())]
+    return table._replace(columns=columns, unchecked=recorded.get("unchecked", []))
 
 
 def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableScan:
@@ -148,7 +149,8 @@ def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableS
 
 def new_totals(table: CatalogTable, *, content: bool) -> RowTotals:
     """Return empty totals for a table. A restore may change the order of inherited columns."""
-    return RowTotals(checksum=0 if content else None, order=order_by_name(table.columns) if table.inherits else ())
+    order = order_by_name(table.columns, table.unchecked) if table.inherits or table.unchecked else ()
+    return RowTotals(checksum=0 if content else None, order=order)
 
 
 def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowTotals]) -> dict[str, dict[str, Any]]:
@@ -158,12 +160,9 @@ def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowT
         result[table.name] = {"rows": totals[table.name].rows}
         if totals[table.name].checksum is not None:
             result[table.name]["checksum"] = f"{_CHECKSUM_PREFIX}{totals[table.name].checksum}"
-        if table.generated:
-            result[table.name]["generated"] = table.generated
-        if table.nullable:
-            result[table.name]["nullable"] = table.nullable
-        if table.partition_of:
-            result[table.name]["partition_of"] = table.partition_of
+        for key in ("generated", "nullable", "unchecked", "partition_of"):
+            if names := getattr(table, key):
+                result[table.name][key] = names
     return result
 
 

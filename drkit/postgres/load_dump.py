@@ -14,6 +14,7 @@ from drkit.common.text_format import join_truncated
 from drkit.postgres import background_jobs, extensions, pg_restore
 from drkit.postgres.dump_format import (
     DATA,
+    GENERATED_VALUES,
     POST_DATA,
     PRE_DATA,
     SEQUENCE_SET,
@@ -31,7 +32,7 @@ from drkit.postgres.refused_rows import (
     restore_obstacle,
 )
 from drkit.postgres.roles import split_statements
-from drkit.postgres.source_settings import owner_settings, set_statement
+from drkit.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
 from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
 from drkit.postgres.system_catalog import count_free_connections
 
@@ -58,6 +59,7 @@ _READS_A_TABLE = re.compile(rb" IMMUTABLE\b.*\b(?i:from)\b", re.DOTALL)
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _EMPTY_PATH = b"\nset local search_path = '';\n"
+_RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
 _ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
@@ -163,7 +165,10 @@ class DumpLoad:
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
         errors = self._run([entry for entry in entries if entry.id not in skipped])
-        self._report(self._recreate_refused_tables(self._replace_missing_locales(self._repeat_with_path(errors))))
+        errors = self._replace_missing_locales(self._repeat_with_path(errors))
+        for generated in (False, True):
+            errors = self._recreate_refused_tables(errors, generated=generated)
+        self._report(errors)
         self._report_differences()
 
     def fill_tables(self, *, jobs: int) -> None:
@@ -230,7 +235,7 @@ class DumpLoad:
             return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
         has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
         if entry.kind in _EVALUATING or has_expressions or entry.id in self._ids_needing_path:
-            return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _EMPTY_PATH)
+            return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _RESET)
         if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
             return replace(entry, definition=_EMPTY_PATH + entry.definition)
         return entry
@@ -256,8 +261,9 @@ class DumpLoad:
 
     def _settings(self, entry: TocEntry) -> str:
         owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
-        settings = owner_settings(self._details, owner=owner, schema=schema)
-        if entry.kind == "MATERIALIZED VIEW DATA":
+        is_refresh = entry.kind == "MATERIALIZED VIEW DATA"
+        settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
+        if is_refresh:
             settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
         elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
             settings["lc_monetary"] = self._details["session"]["lc_monetary"]
@@ -348,20 +354,22 @@ class DumpLoad:
                     self.result.refused.append(RefusedObject(what=what, reason=reason, statement=f"{statement};"))
         return remaining
 
-    def _recreate_refused_tables(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Add the defaults and checks of refused tables one by one, to save the rows. Return the remaining errors."""
+    def _recreate_refused_tables(self, errors: list[RestoreError], *, generated: bool) -> list[RestoreError]:
+        """Add the expressions of tables and domains one by one, to save the rows. Return the remaining errors."""
         entries, expressions = [], []
         for entry in filter(None, map(self._entry, errors)):
-            definition, statements = split_expressions(self._toc.text(entry.definition))
+            definition, statements = split_expressions(self._toc.text(entry.definition), generated=generated)
             entries.append(replace(entry, definition=self._toc.encode(definition)) if statements else entry)
             expressions += [(entry, name, statement) for name, statement in statements.items()]
-        if not expressions:
+        if not any(not generated or name.startswith(GENERATED_VALUES) for _, name, _ in expressions):
             return errors
         remaining = self._repeat(entries, errors)
         refused_ids = {error.entry_id for error in remaining}
+        reasons = {error.entry_id: error.reason for error in errors}
         for entry, name, statement in expressions:
             if entry.id not in refused_ids:
-                self._restore_obstacle(RowObstacle(name=name, add=statement, comment="", generation_error=""), entry)
+                cause = reasons[entry.id] if name.startswith(GENERATED_VALUES) else ""
+                self._restore_obstacle(RowObstacle(name=name, add=statement, comment="", generation_error=cause), entry)
         return remaining
 
     def _refresh_refused_views(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -480,4 +488,6 @@ class DumpLoad:
             reason, statement = (f"{reason} (added as NOT VALID)", validation) if validation else (reason, statement)
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"
+        if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view
+            what, reason = f"view {name.removesuffix(' _RETURN')}", f"{reason} (the view returns one row of nulls)"
         self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))

@@ -21,7 +21,7 @@ from drkit.common import process
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import widen_pipe, write_all
 from drkit.postgres import sql_session
-from drkit.postgres.connection import libpq_environment
+from drkit.postgres.connection import UNDO_DATABASE_ROLE, libpq_environment
 from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump, barrier_entry, file_blocks, statement_entry
 from drkit.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
 
@@ -37,6 +37,7 @@ SESSION_OPTIONS = (
     "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"
     " -c default_transaction_read_only=off -c exit_on_error=off"
 )
+_SESSION_SETUP = f"{UNDO_DATABASE_ROLE};\n{set_statement(NEUTRAL_SETTINGS, local=False)}"
 
 _COLOR = secrets.randbits(64)
 MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
@@ -214,9 +215,7 @@ class StoredDump:
         Raises:
             RestoreFailed: the server or the connection failed.
         """
-        toc = self.toc.serialize(
-            map(_with_entry_id, entries), session_setup=set_statement(NEUTRAL_SETTINGS, local=False)
-        )
+        toc = self.toc.serialize(map(_with_entry_id, entries), session_setup=_SESSION_SETUP)
         if not callable(self._content):
             (self._content / "toc.dat").write_bytes(toc)
             status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)

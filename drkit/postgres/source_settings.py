@@ -21,7 +21,15 @@ if TYPE_CHECKING:
 SourceSettings = dict[str, dict[str, str]]
 """The database's settings under the key ``""``, and under each role's name those that the role overrides."""
 
+PARSER_SETTINGS = {
+    "array_nulls": "on",
+    "transform_null_equals": "off",
+    "quote_all_identifiers": "off",
+    "xmloption": "content",
+}
+"""The values that a dump's statements and rows need. Only the refresh of a view can have those of the source."""
 _RECORDED_SETTINGS = (
+    *PARSER_SETTINGS,
     *("timezone", "timezone_abbreviations", "datestyle", "intervalstyle", "extra_float_digits", "bytea_output"),
     *("xmlbinary", "lc_monetary", "lc_numeric", "lc_time", "default_text_search_config", "search_path"),
 )
@@ -64,14 +72,18 @@ def read_source_settings(session: SqlSession) -> SourceSettings:
     return settings
 
 
-def owner_settings(details: SourceDetails, *, owner: str, schema: str) -> dict[str, str]:
-    """Return the settings under which the expressions of an object are evaluated, from its dump's details."""
+def owner_settings(details: SourceDetails, *, owner: str, schema: str, parser: bool = False) -> dict[str, str]:
+    """Return the settings under which the expressions of an object are evaluated, from its dump's details.
+
+    Args:
+        parser: include the source's values of ``PARSER_SETTINGS``.
+    """
     settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
     merged = {**settings.get("", {}), **settings.get(owner, {})}
     path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
     # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema.
     return {
-        **merged,
+        **{name: value for name, value in merged.items() if parser or name not in PARSER_SETTINGS},
         "search_path": ", ".join(quote_identifier(name) for name in ("pg_catalog", *path, schema) if name),
     }
 

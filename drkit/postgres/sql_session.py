@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from drkit.common.errors import SourceFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from drkit.cluster.kube.api import PodProcess
 
@@ -93,8 +93,8 @@ class RowTotals:
     rows: int = 0
     checksum: int | None = None
     """The sum of the first 64 bits of each row's MD5, because rows have no order. ``None`` disables it."""
-    order: Sequence[int] = ()
-    """The positions of the columns in the order in which they are hashed, if that is not their own."""
+    order: Sequence[int | None] = ()
+    """The positions of the columns in the order in which they are hashed, if that is not their own. None skips one."""
     _partial_row: bytearray = field(default_factory=bytearray)
 
     def add(self, lines: Sequence[bytes | memoryview], *, sign: int = 1) -> None:
@@ -121,12 +121,14 @@ class RowTotals:
         values = bytes(line[:-1]).split(b"\t")
         if len(values) != len(self.order):
             return line
-        return b"\t".join([values[position] for position in self.order]) + b"\n"
+        return b"\t".join([values[position] for position in self.order if position is not None]) + b"\n"
 
 
-def order_by_name(columns: Sequence[str]) -> list[int]:
+def order_by_name(columns: Sequence[str], unchecked: Collection[str] = ()) -> Sequence[int | None]:
     """Return the ``RowTotals.order`` that makes a checksum independent of the order of the columns."""
     order = sorted(range(len(columns)), key=columns.__getitem__)
+    if unchecked:
+        return [None if columns[position] in unchecked else position for position in order]
     return [] if order == sorted(order) else order
 
 

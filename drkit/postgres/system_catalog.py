@@ -32,7 +32,10 @@ select format('%I.%I', n.nspname, c.relname), c.oid::int8,
        array(select distinct a.attname::text from pg_inherits
                join pg_attribute p on p.attrelid = inhparent and p.attnotnull
                join pg_attribute a on a.attrelid = inhrelid and a.attname = p.attname and not a.attnotnull
-              where inhrelid = c.oid order by 1)
+              where inhrelid = c.oid order by 1),
+       array(select attname::text from pg_attribute join pg_type t on t.oid = atttypid
+              where attrelid = c.oid and attgenerated = '' and array[atttypid, typbasetype, typelem]::regtype[]
+                 && '{{xml,regclass,regtype,regproc,regprocedure,regnamespace,regrole}}' order by 1)
   from pg_class c join pg_namespace n on n.oid = c.relnamespace
  where c.relkind = 'r' and c.relpersistence <> 't'
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
@@ -134,6 +137,11 @@ class CatalogTable(NamedTuple):
     has_planned_code: bool
     nullable: list[str]
     """The columns that allow nulls although a parent's do not. pg_dump leaves that out."""
+    unchecked: list[str]
+    """The columns that checksums leave out, because a correct restore can change their text.
+
+    Each output of an XML value drops one leading newline, and the OID of a dropped object may be in use on the target.
+    """
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,13 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 from drkit.postgres.sql_session import RowTotals, order_by_name, split_identifiers
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
 
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"
@@ -27,9 +32,19 @@ class TableDigest:
 
 
 class ScriptDigester:
-    """Digests a streamed script. Memory use is bounded by one block plus the longest statement."""
+    """Digests a streamed script. Memory use is bounded by one block plus the longest statement.
 
-    def __init__(self) -> None:
+    Args:
+        tables: the tables of the dump's fingerprint, which names the columns to leave out.
+    """
+
+    def __init__(self, tables: Mapping[str, Any] | None = None) -> None:
+        self._unchecked = {
+            split_identifiers(name): table["unchecked"]
+            for own_name, table in (tables or {}).items()
+            if "unchecked" in table
+            for name in (own_name, *table.get("partition_of", ()))
+        }
         self._tables: dict[str, RowTotals] = {}
         self._large_objects = hashlib.sha256()
         self._large_object_lines = 0
@@ -88,7 +103,8 @@ class ScriptDigester:
         if copy:
             self._table = copy[1].decode(errors="backslashreplace")
             totals = self._tables.setdefault(self._table, RowTotals(checksum=0))
-            totals.order = order_by_name(split_identifiers((copy[2] or b"").decode("latin-1")))
+            columns = split_identifiers((copy[2] or b"").decode(errors="backslashreplace"))
+            totals.order = order_by_name(columns, self._unchecked.get(split_identifiers(self._table), ()))
         elif _LARGE_OBJECTS.match(statement):
             self._large_objects.update(statement + b"\n")
             self._large_object_lines += 1

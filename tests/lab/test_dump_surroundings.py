@@ -361,3 +361,14 @@ def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp
     backup.restore(target.access())
     assert load_and_verify.restore_properties(backup.target(target.access())) == []
     assert target.sql(f"select datistemplate, datconnlimit from pg_database where datname = '{NAME}'") == [(True, 7)]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_settings_of_a_prepared_database_do_not_stop_the_load(
+    source: CaseServer, target: CaseServer, tmp_path: Path, route: str
+) -> None:
+    source.create("create table word as select 'größe €' as spelling; create index on word (spelling)")
+    settings = ("role = shop", "client_encoding = latin1", "exit_on_error = on", "default_tablespace = nowhere")
+    target.create(";".join(f"alter database {NAME} set {setting}" for setting in settings))
+    assert back_up(source.access(route), tmp_path).restore(target.access(route)).refused == []
+    assert target.sql("table word") == [("größe €",)]
