@@ -371,4 +371,5 @@ def test_settings_of_a_prepared_database_do_not_stop_the_load(
     settings = ("role = shop", "client_encoding = latin1", "exit_on_error = on", "default_tablespace = nowhere")
     target.create(";".join(f"alter database {NAME} set {setting}" for setting in settings))
     assert back_up(source.access(route), tmp_path).restore(target.access(route)).refused == []
+    target.sql(f"alter database {NAME} reset all", "postgres")
     assert target.sql("table word") == [("größe €",)]
