@@ -51,11 +51,8 @@ ETCD: Final = "etcd"
 CERTIFICATES: Final = "certificates"
 INGRESS_CERTIFICATES: Final = "served"
 REPLICATION: Final = "replication"
-DRILLS: Final = "drills"
 DATASTORE: Final = "datastore"
 PATCHES: Final = "patches"
-
-NO_DRILL: Final = "no drill with a prediction is recorded on this machine"
 
 
 def qualified_kind(resource: Resource) -> str:
@@ -109,7 +106,7 @@ class SourceBackup:
     verified: datetime | None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class BackupState:
     """The state of a cluster's backups.
 
@@ -129,18 +126,6 @@ class BackupState:
     places: tuple[str, ...]
     volumes: tuple[str, ...] = ()
     connections: tuple[tuple[str, str, int], ...] = ()
-
-
-@dataclass(frozen=True)
-class DrillMeasurement:
-    """The predicted and the measured outage of a probe in a past drill, in seconds."""
-
-    run: str
-    probe: str
-    predicted: float
-    predicted_error: float
-    measured: float
-    measured_error: float
 
 
 @dataclass(frozen=True)
@@ -168,7 +153,6 @@ class AuditSnapshot:
     certificates: tuple[CertificateInfo, ...] = ()
     replication: tuple[ReplicationLag, ...] = ()
     backups: BackupState | None = None
-    drills: tuple[DrillMeasurement, ...] = ()
     patches: tuple[PatchResult, ...] = ()
     secret_services: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     unknown: Mapping[str, str] = field(default_factory=dict)

@@ -143,7 +143,9 @@ class LabProvider:
             statuses = {}
             for name, container in self._old_containers(lab, desired).items():
                 addresses = frozenset({running_lab.container_address(container, lab)})
-                statuses[name] = OldServerStatus(name, container.status != RUNNING, exists=True, addresses=addresses)
+                statuses[name] = OldServerStatus(
+                    name, off=container.status != RUNNING, exists=True, addresses=addresses
+                )
             return tuple(
                 statuses.get(server.name, OldServerStatus(server.name, off=True)) for server in desired.old_servers
             )
@@ -371,12 +373,6 @@ class LabPower:
             if was_off:
                 running_lab.power_on(container)
             return was_off
-
-    def reset(self, server: str) -> None:
-        with _open_lab(self._engine, self._lab) as lab:
-            container = self._server_container(lab, server)
-            running_lab.cut_power(container)
-            running_lab.power_on(container)
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with _open_lab(self._engine, self._lab) as lab:

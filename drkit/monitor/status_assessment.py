@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.cluster.volume_claims import format_volume
@@ -57,6 +57,7 @@ class StatusFinding:
     severity: str
     text: str
     hint: str
+    _: KW_ONLY
     overdue: bool = False
 
 
@@ -353,7 +354,7 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
         text = f"the escrow bundle is older than {', '.join(escrow.outdated_keys)}"
     elif escrow.missing:
         text = f"the escrow bundle is missing {', '.join(escrow.missing)}"
-        hint = "drkit keys export says why; fix that, and export again"
+        hint = "drkit keys export shows the reason; fix that, and export again"
     elif escrow.local_file:
         text = "the escrow bundle is on the same disk as the keys"
         hint = f"copy it off this machine, then delete {escrow.local_file}"

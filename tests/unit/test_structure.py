@@ -1,12 +1,15 @@
 """Rules for the source tree. The order of the packages is checked by import-linter; see ``pyproject.toml``."""
 
+import dataclasses
 import re
 from collections import defaultdict
 from graphlib import TopologicalSorter
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 import grimp
+import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCES = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in (ROOT / "drkit").rglob("*.py")}
@@ -21,6 +24,30 @@ def test_public_class_names_are_unique() -> None:
     assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
 
 
+def test_file_names_are_unique() -> None:
+    """Only a command in ``cli/`` shares its name with a module elsewhere: the user types that name."""
+    files = defaultdict(list)
+    for path in map(Path, SOURCES):
+        is_command = path.parent.name == "cli" and "\ndef add_to(" in SOURCES[str(path)]
+        if not path.name.startswith("__") and not is_command:
+            files[path.name].append(str(path))
+    assert "main.py" in files
+    assert {name: paths for name, paths in files.items() if len(paths) > 1} == {}
+
+
+def test_text_and_names_use_standard_terms() -> None:
+    """Each of these words has a standard term: the user, missing, interrupted, recreated, pruned, fixed, confirmed."""
+    words = (
+        "somebody|whoever|nobody[ _](?:said|knows|can|has)|lacks|cut[ _]short|anew|remade|thinned|vanished|mend(?:ed)?"
+        "|vouch(?:ed)?|spared|put[ _]back|is[ _]not[ _]there|told"
+    )
+    pattern = re.compile(rf"(?<![a-z])(?:{words})(?![a-z])|\bfor each in\b|\bdef _?see[_(]", re.IGNORECASE)
+    tests = (path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    test_names = " ".join(name for text in tests for name in re.findall(r"def (test_\w+)", text))
+    texts = {**SOURCES, "names of tests": test_names}
+    assert {path: found for path, text in texts.items() if (found := pattern.findall(text))} == {}
+
+
 def test_no_file_has_more_than_500_lines() -> None:
     assert [path for path, text in SOURCES.items() if text.count("\n") > 500] == []
 
@@ -32,9 +59,27 @@ def test_imports_have_no_cycle() -> None:
     assert "drkit.cli.main" in TopologicalSorter(imports).static_order()
 
 
-def test_every_module_can_be_imported() -> None:
+@pytest.fixture(scope="module")
+def modules() -> list[ModuleType]:
+    names = sorted(grimp.build_graph("drkit", cache_dir=None).modules)
+    programs = ("__main__", "docfast_app")  # they run when imported
+    return [import_module(name) for name in names if not name.endswith(programs)]
+
+
+def test_every_module_can_be_imported(modules: list[ModuleType]) -> None:
     """Commands import lazily, and mypy accepts the import of a name that exists only for type checking."""
-    modules = grimp.build_graph("drkit", cache_dir=None).modules
-    for module in sorted(modules):
-        if not module.endswith(("__main__", "docfast_app")):  # programs that run when imported
-            import_module(module)
+    assert "drkit.restore.cluster_restore" in {module.__name__ for module in modules}
+
+
+def test_boolean_fields_of_dataclasses_are_keyword_only(modules: list[ModuleType]) -> None:
+    """Ruff's rule FBT covers only functions. Use ``kw_only=True``, or put ``_: KW_ONLY`` before the field."""
+    is_keyword_only = {
+        f"{value.__module__}.{name}.{field.name}": field.kw_only
+        for module in modules
+        for name, value in vars(module).items()
+        if isinstance(value, type) and dataclasses.is_dataclass(value) and value.__module__ == module.__name__
+        for field in dataclasses.fields(value)
+        if field.init and field.type in (bool, bool | None, "bool", "bool | None")
+    }
+    assert is_keyword_only["drkit.restore.request.RestoreRequest.old_is_dead"]
+    assert [name for name, keyword_only in is_keyword_only.items() if not keyword_only] == []
