@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 __all__ = ["memory_server"]
 
-SERVICES = Resource("", "v1", "services", "Service", True, LIST_VERBS)
-POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy", True, LIST_VERBS)
+SERVICES = Resource("", "v1", "services", "Service", namespaced=True, verbs=LIST_VERBS)
+POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy", namespaced=True, verbs=LIST_VERBS)
 
 
 class ClusterWithDonor(HttpApi):
@@ -45,7 +45,11 @@ class ClusterWithDonor(HttpApi):
         self._server, self._donor = server, donor
 
     def get(self, path: str) -> Object:
-        if "/clusters/" in path and self._server.objects[CLUSTERS.path] and "main-db-1" not in names(self._server, PODS):
+        if (
+            "/clusters/" in path
+            and self._server.objects[CLUSTERS.path]
+            and "main-db-1" not in names(self._server, PODS)
+        ):
             start_primary(self._server)
         found = super().get(path)
         return {**found, "status": {"phase": "Running"}} if "/pods/" in path else found
