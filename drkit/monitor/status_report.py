@@ -134,14 +134,14 @@ def _sources_table(assessment: StatusAssessment) -> StatusTable:
             else f"{'TOO OLD: ' if _is_overdue(assessment, source) else ''}{format_age(source.age)}",
             "removed" if source.removed else format_age(assessment.limits[source.source]),
             format_size(source.size) if source.point else "",
-            _format_verification(assessment, source),
+            _format_source_verification(assessment, source),
         )
         for source in assessment.facts.status.sources
     ]
     return StatusTable("Sources", headings, rows)
 
 
-def _format_verification(assessment: StatusAssessment, source: SourceStatus) -> str:
+def _format_source_verification(assessment: StatusAssessment, source: SourceStatus) -> str:
     """Name the method, because ``verify --deep`` loads only PostgreSQL's dumps into a server."""
     ago = format_ago(assessment, source.verified_at)
     if source.verified_at is None:

@@ -172,16 +172,6 @@ def test_bundle_includes_the_borg_key_file(owner: Owner, small_database: str) ->
     assert owner.site.run("points", "--json", "--config", "escrow/drkit.yaml").json()["points"]
 
 
-def test_check_of_a_bundle_repeats_what_is_not_included(owner: Owner, small_database: str) -> None:
-    owner.site.write({"shop": small_database}, extra_yaml=owner.recipients)
-    owner.site.run("backup")
-    with owner.site.config.open("a") as file:
-        file.write("\nhetzner: {token: {env: UNSET_TOKEN}}\n")
-    bundle = owner.site.path / "partial.age"
-    owner.site.run("keys", "export", "--to", str(bundle), expect=3)
-    assert "NOT INCLUDED: hetzner.token" in owner.check(bundle)
-
-
 def test_ssh_private_key_works_as_an_identity(owner: Owner, small_database: str) -> None:
     key = owner.identity.with_name("drawer")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key)], check=True)
@@ -229,6 +219,7 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
     owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
+    assert "NOT INCLUDED: clusters.spare.token" in owner.check(owner.site.path / "b.age")
     assert "NOT INCLUDED: clusters.spare.token" in result.out
     manifest = json.loads(owner.decrypt(owner.site.path / "b.age")["manifest.json"])
     assert [entry["name"] for entry in manifest["missing"]] == ["clusters.spare.token"]
