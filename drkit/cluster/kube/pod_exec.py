@@ -50,6 +50,7 @@ _NODE_UNAVAILABLE = re.compile(
 # setsid), so that group contains only the shells, the program and `cat`.
 # The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
 # The second half waits for the first one likewise: a shell that has only just forked would lose the signal.
+# "ready" comes from the process that becomes the program, because a signal during a fork reaches only the parent.
 # Only the program keeps stdout open: otherwise the runtime would never report its exit.
 _WATCHER_SCRIPT = """marker=$1; shift
 exec 3<&0 4>&2 </dev/null 2>/dev/null
@@ -58,10 +59,8 @@ trap : TERM
   trap : TERM
   exec 5<&0 6>/proc/self/fd/0 </dev/null
   { exec 6>&-; echo ready; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
-    echo ready >&6
-    exec 5<&- 6>&-
-    read -r ready
-    "$@" 2>&4 4>&-; status=$?
+    exec 5<&-
+    (echo ready >&6; read -r ready; exec "$@" 2>&4 4>&- 6>&-); status=$?
     trap '' TERM
     [ "$status" -ne 0 ] || printf %s "$marker"
     kill -s TERM 0

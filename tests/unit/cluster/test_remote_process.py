@@ -30,6 +30,10 @@ _LATEST_SECONDS = 0.003
 _SLOW_FORKS = "inject=clone,clone3,vfork:delay_exit=500000:when="
 """An strace option that delays the parent, but not the child, by 0.5 s after the nth fork."""
 
+needs_strace = pytest.mark.skipif(
+    not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not installed"
+)
+
 
 def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
     for run in range(_RUNS):
@@ -49,18 +53,30 @@ def test_signal_at_any_moment_leaves_no_partial_file(tmp_path: Path) -> None:
         assert not any(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(
-    not shutil.which("strace"), reason="NOT TESTED: strace, which slows processes down, is not installed"
-)
+@needs_strace
 @pytest.mark.parametrize("follow", [(), ("-f",)])
 @pytest.mark.parametrize("forks", [1, 2])
 @pytest.mark.parametrize("command", [node.watcher_command, pod_exec.terminate_on_eof])
 def test_end_of_input_during_startup_stops_the_program(
     command: Callable[[list[str]], list[str]], forks: int, follow: tuple[str, ...], tmp_path: Path
 ) -> None:
-    strace_command = ["strace", *follow, "-o", str(tmp_path / "calls"), "-e", f"{_SLOW_FORKS}{forks}"]
+    _assert_stopped([*follow, "-e", f"{_SLOW_FORKS}{forks}", *command(["sleep", "60"])], tmp_path)
+
+
+@needs_strace
+def test_end_of_input_just_before_the_fork_stops_the_program(tmp_path: Path) -> None:
+    """The shell dash blocks signals around a fork, so a signal that arrives then does not reach the child."""
+    delays = ["-e", "inject=vfork:delay_enter=500000", "-e", "inject=kill:delay_enter=200000"]
+    (tmp_path / "sh").symlink_to("/bin/sh")
+    # Without `cat` in PATH the input ends at once, and without a delayed fork.
+    _assert_stopped(
+        ["-f", *delays, "env", f"PATH={tmp_path}", *pod_exec.terminate_on_eof(["/bin/sleep", "60"])], tmp_path
+    )
+
+
+def _assert_stopped(strace_arguments: list[str], directory: Path) -> None:
     with subprocess.Popen(
-        [*strace_command, *command(["sleep", "60"])],
+        ["strace", "-o", str(directory / "calls"), *strace_arguments],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
