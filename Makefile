@@ -36,7 +36,7 @@ LAB_CORE := tests/lab/test_lab_cluster.py tests/lab/test_lab_workload.py
 
 test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
-	@$(PYTEST) --junit-xml=build/junit.xml -m 'not lab' tests/unit tests/contract tests/security
+	@tools/tmp-in-memory $(PYTEST) --junit-xml=build/junit.xml -m 'not lab' tests/unit tests/contract tests/security
 	@if tools/engine; then \
 		$(PYTEST) --numprocesses=0 --junit-xml=build/junit-lab.xml $(LAB_CORE); \
 	else \
