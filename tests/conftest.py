@@ -53,6 +53,9 @@ _LONGEST_FIRST = (
 settings.register_profile("drkit", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("drkit")
 
+# As in drkit's entry point. With the default, a third of the time of collection goes into searching for cycles.
+gc.set_threshold(50_000)
+
 
 def pytest_configure() -> None:
     """Run every lab on the stand-ins, so that no result depends on whether a container registry is reachable."""

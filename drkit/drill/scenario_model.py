@@ -396,7 +396,10 @@ def _fault_model(kind: str) -> type[FaultSpec]:
         "options": (definition.options, definition.options() if _has_valid_defaults(definition.options) else ...),
     }
     name = "".join(word.capitalize() for word in [*kind.split("-"), "fault"])
-    return cast("type[FaultSpec]", create_model(name, __base__=FaultSpec, __doc__=definition.description, **fields))
+    # A generated class has no source, and pydantic's search for its docstrings is slow.
+    config = {"use_attribute_docstrings": False}
+    model = create_model(name, __base__=FaultSpec, __doc__=definition.description, __cls_kwargs__=config, **fields)
+    return cast("type[FaultSpec]", model)
 
 
 def _has_valid_defaults(options: type[FaultOptions]) -> bool:

@@ -281,6 +281,10 @@ def _old_root(path: str, groups: dict[str, list[str]]) -> Any:
     return {"kind": "APIGroupList", "groups": entries}
 
 
+class _Server(ThreadingHTTPServer):
+    request_queue_size = 128  # with the default of 5, a burst of connections waits a second, and fail-fast clients fail
+
+
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -387,7 +391,7 @@ def _is_disconnected(connection: socket.socket) -> bool:
 def memory_api() -> Iterator[MemoryApi]:
     """Run the server, and on exit assert that no request violated a schema."""
     api = MemoryApi()
-    server = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (_Handler,), {"api": api}))
+    server = _Server(("127.0.0.1", 0), type("Handler", (_Handler,), {"api": api}))
     server.daemon_threads = True
     api.url = f"http://127.0.0.1:{server.server_address[1]}"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)

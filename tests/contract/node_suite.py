@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from drkit.lab.storage_box_server import BorgServer
 
 
-MARK = "31415"
-"""An unusual sleep duration that identifies the processes of these tests."""
+MARK = f"31415{os.getpid()}"
+"""An unusual sleep duration that identifies the processes of these tests, even beside another test run."""
 
 
 def shell(node: Node, script: str, *arguments: str) -> str:
@@ -145,7 +145,7 @@ class NodeSuite:
         for _ in range(4):
             with node.open(["sleep", mark]):
                 pass
-        until(lambda: not sleeping(node, mark), seconds=15)
+        until(lambda: not sleeping(node, mark))
 
     def test_stopped_program_gets_time_to_clean_up(self, node: Node, directory: str) -> None:
         undo = 'trap \'sleep 1; rm "$1/there"; exit\' TERM; touch "$1/there"; echo on; sleep 60 & wait'
@@ -232,7 +232,7 @@ class NodeSuite:
         script = f"{node_script}\nwith node.open(['sh', '-c', 'sleep {mark} & sleep {mark}; true']): time.sleep(60)"
         child = os.posix_spawn(sys.executable, [sys.executable, "-c", script], os.environ)
         try:
-            until(lambda: sleeping(node, mark), seconds=20)
+            until(lambda: sleeping(node, mark))
         finally:
             os.kill(child, 9)
             os.waitpid(child, 0)

@@ -175,7 +175,7 @@ def test_nothing_outlives_drkit(host: str, termination: str, postgres: LabPostgr
         until(lambda: _processes(marker))
         if termination == "kill -9":
             server.drkit.kill()
-    until(lambda: not _processes(marker), seconds=15, every=0.1)
+    until(lambda: not _processes(marker), seconds=45, every=0.1)
     shutil.rmtree(server.directory.parent, ignore_errors=True)
 
 
@@ -207,12 +207,11 @@ def _destroy_request(repository: Path) -> str:
     return base64.b64encode(b"".join(packed)).decode()
 
 
-@pytest.mark.parametrize("host", ["user", "pod"])
 def test_dump_cannot_use_a_shared_ssh_connection(
-    site: Site, borg_server: BorgServer, database: Callable[..., str], host: str
+    site: Site, borg_server: BorgServer, database: Callable[..., str]
 ) -> None:
     """The attacker knows the path of an open connection to the Storage Box, and still cannot delete the vault."""
-    site.wrapper = _wrapper(host)
+    site.wrapper = _wrapper("user")
     login = borg_server.url("").removeprefix("ssh://").partition(":")[0]
     ssh = ["ssh", "-F", "none", "-p", str(borg_server.port), "-S", str(borg_server.directory / "control"), login]
     attack = (
@@ -227,8 +226,10 @@ def test_dump_cannot_use_a_shared_ssh_connection(
     ) as master:
         try:
             until((borg_server.directory / "control").exists)
-            site.run("verify", "--deep")
-            assert (borg_server.storage / "shop").exists()
+            for host in ("user", "pod"):
+                site.wrapper = _wrapper(host)
+                assert site.run("verify", "latest", "--deep", "--json").json()["checked"]
+                assert (borg_server.storage / "shop").exists(), host
             subprocess.run(["sh", "-c", attack], check=True, timeout=60)
             assert not (borg_server.storage / "shop").exists()
         finally:

@@ -1,7 +1,9 @@
-"""Resource usage over years of nightly backups and pruning, with an in-memory vault."""
+"""Resource usage of nightly backups and pruning, with an in-memory vault."""
 
 from __future__ import annotations
 
+import gc
+import sys
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -23,7 +25,8 @@ if TYPE_CHECKING:
     import pytest
 
 
-NIGHTS, WARM_UP_NIGHTS = 1000, 200
+NIGHTS, WARM_UP_NIGHTS = 300, 210
+"""The record of archives on this machine reaches its final size after about 200 nights."""
 RETAINED_POINTS = 7 + 4 + 1
 """Daily and weekly points, plus the newest one."""
 
@@ -34,28 +37,33 @@ def disk_usage(state: Path) -> tuple[int, int]:
     return len(files), sum(path.stat().st_size for path in files)
 
 
-def test_memory_state_and_vault_stay_bounded_over_a_thousand_nights(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def live_objects() -> int:
+    """Count Python's allocations. Unlike resident memory, the count shows a leak of a few objects a night."""
+    gc.collect()
+    return sys.getallocatedblocks()
+
+
+def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     settings = VaultConfig(url=str(tmp_path / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
     config = Config.model_validate({"vaults": {"cluster": settings}, "signing_key": {"file": tmp_path / "signing.key"}})
     vaults, reporter = {"cluster": MemoryVault("cluster")}, PlainReporter()
     clock = ManualClock(datetime(2026, 1, 1, 3, tzinfo=UTC))
     sources = [Source("topology", ("cluster",)), Source("datastore", ("cluster",), kind="datastore")]
-    warm, baseline = current_usage(), disk_usage(tmp_path)
+    warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
     for night in range(NIGHTS):
         assert BackupRun(config, vaults, clock, reporter).execute(BackupRequest(sources=sources)).descriptor.complete
         PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(apply=True, accepted=())
         clock.advance(days=1)
         if night == WARM_UP_NIGHTS:
-            warm, baseline = current_usage(), disk_usage(tmp_path)
+            warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
     now, (files, size) = current_usage(), disk_usage(tmp_path)
+    assert live_objects() - objects < 3 * (NIGHTS - WARM_UP_NIGHTS)
     assert now.memory - warm.memory < 4 * 1024 * 1024
     assert now.files <= warm.files
     assert now.threads <= warm.threads
     assert files <= baseline[0]
-    assert size < 1.1 * baseline[1]
+    assert size < 1.01 * baseline[1]
     points = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config)).points
     assert len(points) <= RETAINED_POINTS
     assert len(vaults["cluster"].archives()) == len(points) * (len(sources) + 1)

@@ -6,11 +6,11 @@ Each run kills the process group after a different number of calls to drkit func
 from __future__ import annotations
 
 import fcntl
+import signal
 import subprocess
 import sys
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
-
-import pytest
 
 from drkit.drill.faults import watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
@@ -25,6 +25,9 @@ from tests.old_cluster import RecordingReporter, create_old_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
+
+    import pytest
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
 
@@ -49,24 +52,25 @@ def count(frame, event, _):
         if calls == int(last):
             os.killpg(0, signal.SIGKILL)
 sys.setprofile(count)
-fault.arm(4.0)
+fault.arm(4.0 if int(last) else 600.0)
 fault.inject()
 fault.revert()
 sys.setprofile(None)
+if int(last):  # this run polled less often than the one that was counted
+    os.killpg(0, signal.SIGKILL)
 print(calls, flush=True)
 """
 
 
-@pytest.fixture
-def api() -> Iterator[HetznerStandIn]:
-    """Serve the reference cluster."""
+@contextmanager
+def reference_cluster() -> Iterator[HetznerStandIn]:
     with serve_api(MemoryBackend(), TOKEN) as running:
         create_old_cluster(running, by_label=False)
         yield running
 
 
-def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> int | None:
-    """Power a server off and on. Return the number of calls, or None if killed at ``kill_at_call``."""
+def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> str:
+    """Power a server off and on. If ``kill_at_call`` is 0, survive and return the number of calls."""
     child = subprocess.Popen(
         [sys.executable, "-c", _DRILL],
         stdin=subprocess.PIPE,
@@ -75,7 +79,8 @@ def run_until_killed(api: HetznerStandIn, kill_at_call: int) -> int | None:
         process_group=0,
     )
     stdout, _ = child.communicate(f"{TOKEN} {api.endpoint} {RUN} {CLUSTER} {TARGET_NODE} {kill_at_call}\n")
-    return int(stdout.split()[-1]) if child.returncode == 0 else None
+    assert child.returncode == (-signal.SIGKILL if kill_at_call else 0)
+    return stdout
 
 
 def is_watched() -> bool:
@@ -89,16 +94,23 @@ def is_watched() -> bool:
     return False
 
 
-def test_server_ends_up_running_after_sigkill_at_any_point(api: HetznerStandIn) -> None:
-    calls = run_until_killed(api, 0)
-    assert calls is not None
-    assert not is_off(api)
-    assert leftover_notes() == ""
-    for moment in (0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98):
-        assert run_until_killed(api, max(1, round(calls * moment))) is None, "the process should have been killed"
-        until(lambda: not is_watched())
-        assert not is_off(api), moment
-        power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
-        assert revert_leftovers(CLUSTER, [], power).failed == []
-        assert leftover_notes() == "", "the next run finds nothing more to do"
-        assert not is_off(api), moment
+def test_server_ends_up_running_after_sigkill_at_any_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each kill has its own project and state directory, so that the watchdogs wait at the same time."""
+    with reference_cluster() as api:
+        calls = int(run_until_killed(api, 0))
+        assert not is_off(api)
+        assert leftover_notes() == ""
+    with ExitStack() as stack:
+        moments = (0.02, 0.2, 0.35, 0.5, 0.6, 0.7, 0.8, 0.9, 0.98)
+        projects = {moment: stack.enter_context(reference_cluster()) for moment in moments}
+        for moment, api in projects.items():
+            monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / str(moment)))
+            run_until_killed(api, max(1, round(calls * moment)))
+        for moment, api in projects.items():
+            monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / str(moment)))
+            until(lambda: not is_watched())
+            assert not is_off(api), moment
+            power = HetznerPower(api.token, api.endpoint, RecordingReporter(), timeout=20.0, pause=0.005)
+            assert revert_leftovers(CLUSTER, [], power).failed == []
+            assert leftover_notes() == "", "the next run finds nothing more to do"
+            assert not is_off(api), moment

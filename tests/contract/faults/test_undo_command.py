@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
+from drkit.cluster.kube import transport
 from drkit.common.errors import ClusterBusy
 from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
@@ -90,8 +91,11 @@ def test_leftover_fault_is_reverted_and_reported_once(api: HetznerStandIn, confi
     assert run_undo(config) == (0, "nothing to revert\n")
 
 
-def test_faults_of_running_drill_are_not_reverted(api: HetznerStandIn, config: Path) -> None:
+def test_faults_of_running_drill_are_not_reverted(
+    api: HetznerStandIn, config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This holds even while the Kubernetes API is unreachable."""
+    monkeypatch.setattr(transport, "_FIRST_RETRY_SECONDS", 0.001)
     kubeconfig(config.parent, "http://127.0.0.1:1")
     with lock_drills(CLUSTER, "drill control-plane-down"):
         for args in (("undo",), ("run", "worker-down")):

@@ -18,6 +18,12 @@ if TYPE_CHECKING:
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 
 
+@pytest.fixture(autouse=True)
+def _no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reach the stand-in directly. Searching the environment for a proxy takes a fifth of each request's time."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+
+
 @pytest.fixture
 def machines() -> MemoryBackend:
     """Return the stand-in's server backend."""

@@ -6,19 +6,21 @@ import json
 import os
 import shutil
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.common import process
 from drkit.common.errors import VaultLocked, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.vault import borg, borg_create
 from drkit.vault.borg import BorgVault
 from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
-from tests.contract.conftest import PASSPHRASE
+from tests.contract.conftest import PASSPHRASE, local_repository
 from tests.contract.streams import NAME, ContentStream, read, stream
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ def test_the_lock_of_a_dead_pod_is_cleared(
 ) -> None:
     """The PID may have been reused. Readers clear the lock too, unless the vault is in use."""
     monkeypatch.setenv("BORG_HOST_ID", "this-pod")
+    borg_vault = _with_lock_wait(borg_vault, 1)
     _fill(borg_vault, b"content")
     _lock_cache(borg_vault, "dead-pod")
     with pytest.raises(VaultLocked):
@@ -79,11 +82,16 @@ def test_the_lock_of_a_dead_pod_is_cleared(
 
 def test_lock_of_a_live_process_is_not_cleared(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BORG_HOST_ID", "this-pod")
+    borg_vault = _with_lock_wait(borg_vault, 1)
     _fill(borg_vault, b"content")
     _lock_cache(borg_vault, "this-pod")
     clear_stale_locks(borg_vault)
     with pytest.raises(VaultLocked):
         borg_vault.archives()
+
+
+def _with_lock_wait(vault: BorgVault, seconds: float) -> BorgVault:
+    return BorgVault(vault.name, replace(vault.repository, lock_wait=seconds), PASSPHRASE)
 
 
 def _lock_cache(vault: BorgVault, host: str) -> None:
@@ -94,34 +102,33 @@ def _lock_cache(vault: BorgVault, host: str) -> None:
     (cache / "lock.roster").write_text(json.dumps({"exclusive": [[host, os.getpid(), 0]]}))
 
 
-def test_lock_wait_extends_the_call_timeout(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
+def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Listing, storing and reading each wait in a repository that another host locks for longer than their timeout."""
+    vaults = [
+        BorgVault(name, replace(local_repository(tmp_path / name), lock_wait=60), PASSPHRASE)
+        for name in ("listed", "filled", "read")
+    ]
+    for vault in vaults:
+        vault.create()
+    _fill(vaults[2], b"content")
     monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
-    timer = _lock_repository(borg_vault, 3)
-    assert waiting_vault.archives() == ()
-    timer.join()
-
-
-def test_lock_wait_extends_the_stall_timeout(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    waiting_vault = BorgVault("databases", replace(borg_vault.repository, lock_wait=60), PASSPHRASE)
     for module in (borg, borg_create):
         monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
-    timer = _lock_repository(borg_vault, 8)
-    _fill(waiting_vault, b"content")
-    timer.join()
-    timer = _lock_repository(borg_vault, 8)
-    assert read(waiting_vault, NAME) == b"content"
-    timer.join()
-
-
-def _lock_repository(vault: BorgVault, seconds: float) -> threading.Timer:
-    """Lock the repository in the name of another host for ``seconds``."""
-    lock = Path(vault.repository.url) / "lock.exclusive"
-    lock.mkdir()
-    (lock / "elsewhere.1-0").touch()
-    timer = threading.Timer(seconds, shutil.rmtree, [lock])
-    timer.start()
-    return timer
+    locks = [Path(vault.repository.url) / "lock.exclusive" for vault in vaults]
+    for lock in locks:
+        lock.mkdir()
+        (lock / "elsewhere.1-0").touch()
+    with ThreadPoolExecutor() as pool:
+        calls = (
+            pool.submit(vaults[0].archives),
+            pool.submit(_fill, vaults[1], b"x"),
+            pool.submit(read, vaults[2], NAME),
+        )
+        time.sleep(7)  # the length of the lock
+        assert not any(call.done() for call in calls)
+        for lock in locks:
+            shutil.rmtree(lock)
+    assert [call.result() for call in calls] == [(), None, b"content"]
 
 
 def _descendants(parent: int) -> Iterator[int]:
@@ -136,7 +143,10 @@ def _descendants(parent: int) -> Iterator[int]:
                 yield from _descendants(int(entry.name))
 
 
-def test_passphrase_is_not_in_process_arguments_or_environment(borg_vault: BorgVault) -> None:
+def test_secrets_are_not_in_process_arguments_or_environment(
+    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BILLING_DSN", "postgresql://u:secret@h/d")
     read_fd, write_fd = os.pipe()
     transferring = threading.Event()
     seen: dict[int, bytes] = {}
@@ -153,26 +163,18 @@ def test_passphrase_is_not_in_process_arguments_or_environment(borg_vault: BorgV
         assert transferring.wait(30)
         for program in _descendants(os.getpid()):
             for file in ("cmdline", "environ"):
-                seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
+                with suppress(FileNotFoundError, ProcessLookupError):  # the process has exited
+                    seen[program] = seen.get(program, b"") + Path(f"/proc/{program}/{file}").read_bytes()
         sink.close()
         store_thread.join(60)
     assert any(b"--content-from-command" in text for text in seen.values())
-    assert not any(PASSPHRASE.encode() in text or b"BORG_PASSPHRASE=" in text for text in seen.values())
+    for secret in (PASSPHRASE, "BORG_PASSPHRASE=", "BILLING_DSN"):
+        assert not any(secret.encode() in text for text in seen.values()), secret
     assert [archive.name for archive in borg_vault.archives()] == [NAME]
 
 
-def test_borg_does_not_inherit_secrets_from_the_environment(
-    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("BILLING_DSN", "postgresql://u:secret@h/d")
-    assert "BILLING_DSN" not in process.clean_environment()
-    assert borg_vault.archives() == ()
-
-
 @pytest.mark.parametrize("directory", ["a:b quote'\" Größe", "-dash"])
-def test_a_local_path_may_have_any_characters(tmp_path: Path, directory: str, borg_vault: BorgVault) -> None:
-    from tests.contract.conftest import local_repository  # noqa: PLC0415 - fixtures have no module of their own
-
+def test_a_local_path_may_have_any_characters(tmp_path: Path, directory: str) -> None:
     vault = BorgVault("databases", local_repository(tmp_path / directory), PASSPHRASE)
     vault.create()
     _fill(vault, b"content")

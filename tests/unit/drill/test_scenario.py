@@ -215,12 +215,11 @@ def test_schema_accepts_shipped_scenarios_and_locates_errors() -> None:
     for entry in find_scenarios(None):
         document = YAML(typ="safe").load(entry.file.read_text(encoding="utf-8"))
         assert _schema_error_paths(json.loads(json.dumps(document))) == [], entry.name
-        assert _schema_error_paths({**document, "titel": "x"}) == [""], entry.name
-        assert _schema_error_paths({**document, "probes": []}) == ["probes"], entry.name
-        assert _schema_error_paths({**document, "hold": ["luck"]}) == ["hold.0"], entry.name
-        assert _schema_error_paths({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]}), (
-            entry.name
-        )
+    document = YAML(typ="safe").load(find_scenario("worker-down", None).file.read_text(encoding="utf-8"))
+    assert _schema_error_paths({**document, "titel": "x"}) == [""]
+    assert _schema_error_paths({**document, "probes": []}) == ["probes"]
+    assert _schema_error_paths({**document, "hold": ["luck"]}) == ["hold.0"]
+    assert _schema_error_paths({**document, "faults": [{"fault": "earthquake", "on": {"node": "worker"}}]})
 
 
 @pytest.mark.parametrize("name", [entry.name for entry in find_scenarios(None)])

@@ -30,7 +30,8 @@ ROOT = Path(__file__).parents[3]
 MONITORING = ROOT / "monitoring"
 RULES = yaml.safe_load((MONITORING / "rules.yml").read_text(encoding="utf-8"))["groups"][0]["rules"]
 ALERT_RULES = [rule for rule in RULES if "alert" in rule]
-RULE_TESTS = yaml.safe_load((MONITORING / "rules.test.yml").read_text(encoding="utf-8"))["tests"]
+RULE_TEST_FILES = sorted(MONITORING.glob("*.test.yml"))
+RULE_TESTS = [test for file in RULE_TEST_FILES for test in yaml.safe_load(file.read_text(encoding="utf-8"))["tests"]]
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text(encoding="utf-8"))
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 PAGES = pages(ALERTS)
@@ -51,7 +52,7 @@ def test_rules_pass_promtool() -> None:
 
 
 def test_rule_unit_tests_pass() -> None:
-    assert "FAILED" not in _run_promtool("test", "rules", "rules.test.yml")
+    assert "FAILED" not in _run_promtool("test", "rules", *map(str, RULE_TEST_FILES))
 
 
 @pytest.mark.parametrize("rule", ALERT_RULES, ids=lambda rule: rule["alert"])

@@ -94,7 +94,7 @@ def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
+def test_slow_session_sends_one_request_at_a_time_and_is_not_an_outage(tmp_path: Path) -> None:
     path, slow = tmp_path / "record", SlowEcho()
     _probe_slow_server(slow, path)
     results = select_series([entry for entry in read_record(path) if isinstance(entry, ProbeResult)], session=True)
@@ -110,14 +110,10 @@ def test_slow_session_sends_one_request_at_a_time(tmp_path: Path) -> None:
         assert blocking.due < skip.due <= skip.at <= blocking.at, "the session was waiting for that response"
     assert len(skipped) >= 2 * (len(results) - 1)
 
-
-def test_slow_session_is_not_an_outage(tmp_path: Path) -> None:
-    path, slow = tmp_path / "record", SlowEcho()
-    _probe_slow_server(slow, path)
     verdict = judge_requests(path)
     measured = session_series(verdict)
     assert (verdict.outcome, verdict.reasons, measured.outages) == (PASSED, (), ())
-    assert measured.skipped == len(skipped_requests(path)) > measured.sent
+    assert measured.skipped == len(skipped) > measured.sent
     assert any(
         f"{measured.skipped} requests skipped: {SESSION_BUSY}; requests were up to" in note for note in verdict.notes
     )

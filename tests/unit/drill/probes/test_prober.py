@@ -11,6 +11,7 @@ import sys
 import textwrap
 import time
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,28 +24,22 @@ from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
+from tests.lab import waiting
 from tests.lab.processes import command_line, environment, is_alive
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from drkit.lab.postgres import LabPostgres
 
 
-WAIT_SECONDS = 60.0
+until = partial(waiting.until, every=0.05)  # most conditions parse the whole record
 
 
 @pytest.fixture
 def recorder(tmp_path: Path) -> Iterator[Recorder]:
     with Recorder(tmp_path / "record", time.monotonic()) as writer:
         yield writer
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def read_results(path: Path, probe: str) -> list[ProbeResult]:
@@ -151,7 +146,8 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     """An orphaned prober would keep writing to the database."""
     script = f"""
         import time
-        from pathlib import Path
+        from functools import partial
+from pathlib import Path
         from drkit.drill.probes.prober import start_prober
         from tests.unit.drill.probes.test_prober import control
         prober = start_prober(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])
@@ -171,17 +167,18 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
 
 
 @contextmanager
-def default_descriptor_limit() -> Iterator[None]:
+def low_descriptor_limit() -> Iterator[None]:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, before[1]))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, before[1]))
     yield
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
 def test_many_hanging_requests_do_not_exhaust_descriptors(recorder: Recorder) -> None:
-    with default_descriptor_limit(), socket.create_server(("127.0.0.1", 0), backlog=4096) as silent:
+    """About 500 requests are pending at a time, twice the limit that the prober inherits."""
+    with low_descriptor_limit(), socket.create_server(("127.0.0.1", 0), backlog=4096) as silent:
         address = ProbeAddress("127.0.0.1", silent.getsockname()[1])
-        probe = Probe("t", TCP, "a port that says nothing", 0.004, 6.0, None)
+        probe = Probe("t", TCP, "a port that says nothing", 0.004, 2.0, None)
         with start_prober(
             recorder.path, recorder.start, [ConfiguredProbe(probe, TcpRequest(address, "a", "a")), control()]
         ):
