@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from tests.forked_drkit import run_forked
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -47,6 +49,8 @@ class Site:
     environment: dict[str, str] = field(default_factory=dict)
     wrapper: tuple[str, ...] = ()
     """A command prefix that drkit is started with."""
+    forked: bool = False
+    """Whether ``run`` saves the time of drkit's imports. A site with a wrapper starts the program all the same."""
 
     @property
     def config(self) -> Path:
@@ -124,7 +128,10 @@ class Site:
 
     def run(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run drkit and assert its exit status, unless ``expect`` is None."""
-        result = finish(self.start(*arguments))
+        if self.forked and not self.wrapper:
+            result = CommandResult(*run_forked([DRKIT, *arguments], cwd=self.path, env=self.env(), deadline=_DEADLINE))
+        else:
+            result = finish(self.start(*arguments))
         if expect is not None:
             assert result.status == expect, f"drkit {' '.join(arguments)}: {result.status}\n{result.out}\n{result.err}"
         return result

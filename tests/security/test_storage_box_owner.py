@@ -104,7 +104,7 @@ def back_up_while_writing(site: Site) -> dict[str, Any]:
 def original(postgres: LabPostgres, lab_directory: Path) -> Iterator[TwoVaultBackups]:
     """Make the backups once."""
     directory = Path(tempfile.mkdtemp(prefix="owner-", dir=lab_directory))
-    site = Site(directory / "site", postgres)
+    site = Site(directory / "site", postgres, forked=True)
     site.path.mkdir()
     with site.connect("postgres") as server, run_borg_server(directory) as box:
         server.execute(f"create database {DATABASE}")

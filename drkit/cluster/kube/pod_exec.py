@@ -59,8 +59,8 @@ trap : TERM
   trap : TERM
   exec 5<&0 6>/proc/self/fd/0 </dev/null
   { exec 6>&-; echo ready; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
-    exec 5<&-
-    (echo ready >&6; read -r ready; exec "$@" 2>&4 4>&- 6>&-); status=$?
+    exec 2>&4 4>&- 5<&-
+    (echo ready >&6; read -r ready; exec "$@" 6>&-); status=$?
     trap '' TERM
     [ "$status" -ne 0 ] || printf %s "$marker"
     kill -s TERM 0

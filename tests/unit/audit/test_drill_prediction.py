@@ -56,7 +56,7 @@ def fixed_path(seconds: float, share: float = 1.0, *, even: bool = False) -> Fai
 @pytest.mark.parametrize("share", [0.25, 0.5, 0.6])
 def test_mean_wait_formula_matches_simulated_random_failures(share: float) -> None:
     rng = random.Random(7)  # noqa: S311 - not used for security
-    outcomes = [(k * PROBE_TIMING.interval, "failed" if rng.random() < share else "ok") for k in range(100_000)]
+    outcomes = [(k * PROBE_TIMING.interval, "failed" if rng.random() < share else "ok") for k in range(400_000)]
     requests = [SentRequest(due, k, due, due, outcome) for k, (due, outcome) in enumerate(outcomes)]
     outages = find_outages(requests, OutageCriteria(PROBE_TIMING.interval, PROBE_TIMING.success_threshold))
     # The wait runs from the first failure to the end of the success streak; the outage ends where the streak starts.

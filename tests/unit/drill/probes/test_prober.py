@@ -146,8 +146,7 @@ def test_prober_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     """An orphaned prober would keep writing to the database."""
     script = f"""
         import time
-        from functools import partial
-from pathlib import Path
+        from pathlib import Path
         from drkit.drill.probes.prober import start_prober
         from tests.unit.drill.probes.test_prober import control
         prober = start_prober(Path({str(tmp_path / "record")!r}), time.monotonic(), [control()])

@@ -1,0 +1,50 @@
+"""Run the command line in a process of its own, forked from one that has imported drkit already.
+
+The imports take most of a short command's time. Tests of the installed program start it as a user does.
+"""
+
+from __future__ import annotations
+
+import atexit
+import multiprocessing
+import os
+import pkgutil
+import sys
+import tempfile
+from pathlib import Path
+
+import drkit
+
+_PRELOADED_PACKAGES = ("drkit.backup.", "drkit.cli.", "drkit.monitor.", "drkit.restore.")
+_CONTEXT = multiprocessing.get_context("forkserver")
+
+
+def run_forked(argv: list[str], *, cwd: Path, env: dict[str, str], deadline: float) -> tuple[int, str, str]:
+    """Return the command's exit status, standard output and standard error."""
+    modules = [module.name for module in pkgutil.walk_packages(drkit.__path__, "drkit.")]
+    _CONTEXT.set_forkserver_preload([__name__, *(name for name in modules if name.startswith(_PRELOADED_PACKAGES))])
+    with tempfile.TemporaryDirectory() as directory:
+        out, err = Path(directory, "out"), Path(directory, "err")
+        child = _CONTEXT.Process(target=_run, args=(argv, cwd, env, out, err))
+        child.start()
+        child.join(deadline)
+        if child.exitcode is None:
+            child.kill()
+            raise AssertionError(f"did not end within {deadline} s\n{out.read_text()}\n{err.read_text()}")
+        return child.exitcode, out.read_text(), err.read_text()
+
+
+def _run(argv: list[str], cwd: Path, env: dict[str, str], out: Path, err: Path) -> None:
+    from drkit.cli.main import main  # noqa: PLC0415 - only the child needs it
+
+    for descriptor, path in enumerate((Path(os.devnull), out, err)):
+        with path.open("wb" if descriptor else "rb") as file:
+            os.dup2(file.fileno(), descriptor)
+    os.chdir(cwd)
+    os.environ.clear()
+    os.environ.update(env)
+    sys.argv, tempfile.tempdir = argv, None
+    try:
+        main()
+    finally:
+        atexit._run_exitfuncs()  # multiprocessing skips them
