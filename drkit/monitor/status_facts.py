@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -70,6 +70,7 @@ class VaultFacts:
     """
 
     name: str
+    _: KW_ONLY
     reachable: bool
     error: str = ""
     schedule: str = ""
@@ -95,6 +96,7 @@ class PointFacts:
 
     id: str
     created: str
+    _: KW_ONLY
     complete: bool
     level: str = ""
     at: str = ""
@@ -116,6 +118,7 @@ class RestoreFacts:
     mode: str
     seconds: float
     rpo_seconds: float | None
+    _: KW_ONLY
     finished: bool
     unrestored: int = 0
     """The number of items that a restore which ran to its end could not restore."""
@@ -147,6 +150,7 @@ class JobFacts:
 
     name: str
     kind: str
+    _: KW_ONLY
     failing: bool
     exit_code: int | None = None
     began: str | None = None
@@ -175,7 +179,7 @@ class EscrowFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class SchedulerFacts:
-    """Whether the scheduler runs on this machine, or the configuration says that the jobs run elsewhere."""
+    """Whether the scheduler runs on this machine, or the jobs are configured to run elsewhere."""
 
     running: bool
     external: bool
@@ -249,12 +253,13 @@ def gather_facts(
             PointFacts(
                 point.id,
                 format_timestamp(point.created),
-                point.complete or point.partly_pruned,
-                *((point.verified.level, point.verified.at) if point.verified else ()),
+                complete=point.complete or point.partly_pruned,
+                level=point.verified.level if point.verified else "",
+                at=point.verified.at if point.verified else "",
             )
             for point in catalog.points
         ),
-        drills=read_latest_drills(config.cluster.name),
+        drills=tuple(history.newest_verdicts(config.cluster.name).values()),
         restores=read_latest_restores(state.state_dir() / "reports"),
         jobs=tuple(jobs),
         shrinkage=tuple(retention.unaccepted_losses(catalog.points)),
@@ -326,19 +331,6 @@ def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
     return replace(vault, storage_box=result[1] if result else None)
 
 
-def read_latest_drills(cluster: str) -> tuple[Verdict, ...]:
-    """Return the newest verdict of each scenario, sorted by name. Unreadable files are skipped."""
-    verdicts = []
-    for scenario, past in sorted(history.newest_runs(cluster).items()):
-        try:
-            verdict = history.read_verdict(history.drills_dir() / f"{past.run}{history.VERDICT_SUFFIX}")
-        except (OSError, ValueError):
-            continue
-        if verdict.scenario == scenario:
-            verdicts.append(verdict)
-    return tuple(verdicts)
-
-
 def read_latest_restores(reports: Path) -> tuple[RestoreFacts, ...]:
     """Return the newest restore to each target from the report directory, newest first."""
     newest: list[RestoreFacts | None] = []
@@ -366,7 +358,7 @@ def _read_restore_report(path: Path) -> RestoreFacts | None:
         fields.text(document, "mode"),
         seconds,
         max(ages, default=None),
-        document.get("verified") is True,
+        finished=document.get("verified") is True,
         unrestored=len(fields.items(document, "partial")) if _ran_to_end(document) else 0,
         unverified=len(document.get("unverified") or ()) if _ran_to_end(document) else 0,
     )

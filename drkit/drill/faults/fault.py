@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from drkit.common.errors import FaultFailed, PreflightFailed
@@ -41,6 +41,7 @@ class FaultAssessment:
 
     obstacle: str = ""
     affected_nodes: tuple[str, ...] = ()
+    _: KW_ONLY
     disrupts_ssh: bool = False
     powers_off: bool = False
     needs_watchdog: bool = False
@@ -102,6 +103,7 @@ class FaultContext:
     kube: KubeApi | None = field(default=None, repr=False)
     power: PowerControl | None = field(default=None, repr=False)
     watchdog: Watchdog | None = field(default=None, repr=False)
+    _: KW_ONLY
     allow_unwatched: bool = False
     k3s_binary: Path | None = None
     pod: str = ""
@@ -204,8 +206,6 @@ class ProviderFault(ABC):
 
     kind: ClassVar[str]
     powers_off: ClassVar[bool]
-    self_healing: ClassVar[bool] = False
-    """Whether the effect ends on its own. If any other fault ends early, its duration is unknown."""
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:
         self.target, self.context = injection.target, context
@@ -269,9 +269,7 @@ class ProviderFault(ABC):
             return NOTHING_TO_REVERT
         message = apply_revert(self.power, note.original)
         warning = finish_revert(note, self.context.watchdog)
-        if not message and not self.self_healing:
-            return NOTHING_TO_REVERT
-        return (message or f"{note.original.server} came back by itself") + warning
+        return message + warning if message else NOTHING_TO_REVERT
 
     def _note(self) -> RevertNote:
         """Return the pending note from an earlier ``arm``, or a new one for the current state."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.text_format import first_lines, format_duration, format_table, printable
@@ -383,14 +383,13 @@ class DrillRequirement:
     """A window, expected event or invariant of a drill, and whether it was met.
 
     Attributes:
-        data_lost: whether the failure involves lost data.
         seconds: for a window, the probe's longest outage.
     """
 
     name: str
+    _: KW_ONLY
     met: bool
     evidence: str
-    data_lost: bool = False
     seconds: float | None = None
 
 
@@ -407,22 +406,19 @@ def list_requirements(verdict: Verdict) -> list[DrillRequirement]:
 def _window_requirement(series: ProbeSeries) -> DrillRequirement:
     name = f"{series_label(series)} within {format_window(series.window)}"
     evidence = f"{format_outage(longest_outage(series))}, {format_margin(series)}"
-    return DrillRequirement(name, (series.beyond or 0.0) <= 0, evidence, seconds=series.longest)
+    return DrillRequirement(name, met=(series.beyond or 0.0) <= 0, evidence=evidence, seconds=series.longest)
 
 
 def _event_requirement(kind: str, verdict: Verdict) -> DrillRequirement:
     observed = [describe_recovery(recovery) for recovery in verdict.recoveries if recovery.kind == kind]
-    return DrillRequirement(kind, bool(observed), "; ".join(observed) or "not observed")
+    return DrillRequirement(kind, met=bool(observed), evidence="; ".join(observed) or "not observed")
 
 
 def _no_loss_requirement(verdict: Verdict) -> DrillRequirement:
     evidence = "; ".join(f"{ledger.probe}: {'; '.join(describe_ledger(ledger))}" for ledger in verdict.ledgers)
     intact = not any(ledger.lost or ledger.unchecked for ledger in verdict.ledgers)
     return DrillRequirement(
-        NOTHING_LOST,
-        intact and bool(verdict.ledgers),
-        evidence or "nothing was written",
-        data_lost=any(ledger.lost for ledger in verdict.ledgers),
+        NOTHING_LOST, met=intact and bool(verdict.ledgers), evidence=evidence or "nothing was written"
     )
 
 
@@ -432,7 +428,7 @@ def _single_primary_requirement(verdict: Verdict) -> DrillRequirement:
     if not conflicts and not checked:
         return DrillRequirement(ONE_PRIMARY, met=False, evidence="not checked: no write names its server")
     return DrillRequirement(
-        ONE_PRIMARY, not conflicts, "; ".join(conflicts) or "no two servers acknowledged writes at once"
+        ONE_PRIMARY, met=not conflicts, evidence="; ".join(conflicts) or "no two servers acknowledged writes at once"
     )
 
 
@@ -441,7 +437,9 @@ def _patches_requirement(verdict: Verdict) -> DrillRequirement:
     if status is None or status.error:
         return DrillRequirement(PATCHES_KEPT, met=False, evidence=(status.error if status else "") or "not recorded")
     return DrillRequirement(
-        PATCHES_KEPT, not status.lost, status.lost or f"{status.before} of {status.declared} present before and after"
+        PATCHES_KEPT,
+        met=not status.lost,
+        evidence=status.lost or f"{status.before} of {status.declared} present before and after",
     )
 
 
