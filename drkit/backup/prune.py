@@ -141,8 +141,8 @@ class PruneRun:
                 for vault, names in expired_wal.items():
                     self._vaults[vault].delete(names)
                 for state, result in zip(states, results, strict=True):
-                    listed = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
-                    self._remove(state, result.removed, listed)
+                    listed_elsewhere = {point.id for point in catalog.points if {*point.vaults} - {state.vault.name}}
+                    self._remove(state, result.removed, listed_elsewhere)
             return [
                 replace(result, removed=[*result.removed, *expired_wal.get(result.vault, ())]) for result in results
             ]
@@ -169,7 +169,7 @@ class PruneRun:
             point = catalog.find(point_id)
             if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(
-                    f"cannot drop {point.id}: an interrupted restore needs it", "finish it: drkit restore --resume"
+                    f"cannot drop {point.id}: an interrupted restore needs it", "drkit status shows how to finish it"
                 )
             _require_dispensable(point, catalog.points, selection.expected_sources(self._config))
             self._snapshot_storage_boxes(states)

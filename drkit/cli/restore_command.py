@@ -159,7 +159,7 @@ class RestoreCommand:
             return
         print_lines(report_output.format_plan(plan, forecast, brief=not is_verbose()))
         if missing:
-            print(mask(f"\nNOT READY, the restore would be refused: {missing}"))
+            print_lines(["", f"NOT READY, the restore would be refused: {missing}"])
 
     def _missing_settings(self, plan: RestorePlan, planner: RestorePlanner) -> str:
         """Describe the target settings that are missing to create servers, or return an empty string."""
@@ -182,7 +182,7 @@ class RestoreCommand:
             # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
             with suppress(NoSuchPoint):
                 self._confirmed_plan(request, planner, None)
-        physical = not (request.only or request.expires or self._target().databases_only)
+        physical = not (request.only or request.is_rehearsal or self._target().databases_only)
         with self._with_wal_recovery(request, planner, resume=resume, physical=physical):
             self._run(*self._confirmed_plan(request, planner, interrupted), planner, run)
 
@@ -322,8 +322,11 @@ class RestoreCommand:
         if self._as_json:
             show_json({**report.as_json(), "report": str(report_path(report))})
             return
-        for line in report_output.format_report(report, brief=not is_verbose()):
-            print(mask(line))
+        lines = report_output.format_report(report, brief=not is_verbose())
+        if report.unrestored:
+            print(mask("\n".join(lines)))  # its SQL statements must stay on one line
+        else:
+            print_lines(lines)
 
 
 def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSource]) -> list[str]:
