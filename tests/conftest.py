@@ -53,7 +53,7 @@ _LONGEST_FIRST = (
 settings.register_profile("drkit", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("drkit")
 
-# As in drkit's entry point. With the default, a third of the time of collection goes into searching for cycles.
+# As in drkit's entry point. With the default, collection spends seconds searching for cycles.
 gc.set_threshold(50_000)
 
 
