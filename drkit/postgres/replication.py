@@ -148,6 +148,10 @@ class WalPrimary:
 
     def require_safe_settings(self, session: Connection) -> None:
         """Raise ``PreflightFailed`` if archiving could harm the server or could not be recovered."""
+        self._require_slot_allowed(session)
+        self._require_same_clock(session)
+
+    def _require_slot_allowed(self, session: Connection) -> None:
         settings: dict[str, str] = dict(session.execute("select name, setting from pg_settings").fetchall())
         self._require_room_for_slot(session, settings)
         if "*" in settings["synchronous_standby_names"]:
@@ -155,11 +159,14 @@ class WalPrimary:
                 f"{self.label}: synchronous_standby_names contains *, so drkit would count as a synchronous standby",
                 "list the standbys by name",
             )
-        ((tablespaces, now),) = session.execute("select count(*) > 2, clock_timestamp() from pg_tablespace")
+        ((tablespaces,),) = session.execute("select count(*) > 2 from pg_tablespace")
         if tablespaces:
             raise PreflightFailed(
                 f"{self.label}: continuous archiving does not support tablespaces", "remove continuous: true"
             )
+
+    def _require_same_clock(self, session: Connection) -> None:
+        ((now,),) = session.execute("select clock_timestamp()")
         if abs((now - datetime.now(UTC)).total_seconds()) > _MAX_SKEW_SECONDS:
             raise PreflightFailed(
                 f"{self.label}: the server's clock differs from this machine's by more than {_MAX_SKEW_SECONDS} s",
@@ -243,9 +250,12 @@ class WalPrimary:
         return str(system), int(timeline), tuple((int(old), parse_lsn(end.decode())) for old, end in lines)
 
     def drop_slot_if_unsafe(self, session: Connection) -> None:
-        """Disconnect the slot's client, drop the slot and raise ``SlotDropped``, unless the settings are safe."""
+        """Disconnect the slot's client, drop the slot and raise ``SlotDropped``, unless the settings are safe.
+
+        A wrong clock raises ``PreflightFailed`` but keeps the slot, so that no WAL is lost once the clock is set.
+        """
         try:
-            self.require_safe_settings(session)
+            self._require_slot_allowed(session)
         except PreflightFailed as error:
             client = "select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name = %s"
             for _ in range(_DROP_ATTEMPTS):
@@ -255,6 +265,7 @@ class WalPrimary:
                     raise SlotDropped(message, error.hint) from error
                 process.pause(0.2)
             raise
+        self._require_same_clock(session)
 
     def create_slot(self, session: Connection) -> None:
         """Create the slot if that is safe, or recreate it if the server has invalidated it."""

@@ -16,6 +16,7 @@ from drkit.backup.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.backup.wal_streams import WalStream, free_wal_bytes
 from drkit.common.errors import NoSuchPoint, PreflightFailed
 from drkit.points.catalog import Catalog
+from drkit.postgres import replication
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.replication import SlotDropped
 from drkit.restore.databases.point_in_time import PointInTimeRecovery
@@ -58,6 +59,15 @@ def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
     with pytest.raises(PreflightFailed, match="max_slot_wal_keep_size"):
         archive_now(shop.archive, shop.stream)
     assert shop.sql("select count(*) from pg_replication_slots") == 0
+
+
+def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive_now(shop.archive, shop.stream)
+    until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
+    monkeypatch.setattr(replication, "_MAX_SKEW_SECONDS", -1)
+    with pytest.raises(PreflightFailed, match="clock differs"):
+        archive_now(shop.archive, shop.stream)
+    assert shop.sql(_SLOTS) == 1
 
 
 def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
