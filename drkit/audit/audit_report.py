@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -170,7 +171,8 @@ def _html_unchecked(audit: AuditResult) -> Iterator[str]:
 
 def render_summary(audit: AuditResult) -> Iterator[str]:
     """Yield a report for one screen: the worst findings with their fix, and the rules behind all others."""
-    yield printable(f"cluster {audit.cluster}, {audit.origin}: level {audit.level.number} of 4, {audit.level.title}")
+    yield printable(f"cluster {audit.cluster}, {audit.origin}: high availability level {audit.level.number} of 4")
+    yield f"  tolerates {audit.level.tolerates}"
     findings = list(audit.findings())
     for rule, finding in findings[:_SUMMARY_FINDINGS]:
         yield printable(f"{rule.severity.upper():9}{rule.id}: {finding.subject}")
@@ -182,13 +184,28 @@ def render_summary(audit: AuditResult) -> Iterator[str]:
         yield from _text_outages(audit)
     elif audit.outages:
         worst = max(audit.outages, key=lambda row: (row.prediction.lasting, row.prediction.seconds))
-        yield printable(f"longest predicted outage: {worst.probe}, {worst.failure}: {format_outage(worst.prediction)}")
-    unchecked = sum(bool(result.skip_reason) for result in audit.rule_results)
-    if unchecked or audit.limitations:
-        yield f"NOT CHECKED: {unchecked} rules; other limitations: {len(audit.limitations)}"
-    yield f"{len(findings) or 'no'} findings; all details: --verbose, or --html FILE"
+        yield printable(f"longest predicted outage: {_describe_outage(worst)}")
+    yield from _summarize_unchecked(audit)
+    yield f"{len(findings) or 'no'} findings; details and commands to fix them: --verbose, or --html FILE"
     if findings:
         yield f"next: drkit runbook {findings[0][0].id}"
+
+
+def _describe_outage(row: OutageRow) -> str:
+    if not row.prediction.lasting:
+        return f"{format_outage(row.prediction)} for {row.probe} if {row.failure}"
+    share = f" for {row.prediction.share:.0%} of requests" if row.prediction.share < _FULL_SHARE else ""
+    return f"if {row.failure}, {row.probe} fails{share} until you repair it"
+
+
+def _summarize_unchecked(audit: AuditResult) -> Iterator[str]:
+    reasons = Counter(result.skip_reason for result in audit.rule_results if result.skip_reason)
+    if reasons:
+        ((reason, count),) = reasons.most_common(1)
+        subset = "" if len(reasons) == 1 else f"{count} of them "
+        yield printable(f"NOT CHECKED: {reasons.total()} rules (--verbose lists them), {subset}because: {reason}")
+    if audit.limitations:
+        yield f"limitations of this audit: {len(audit.limitations)} (--verbose lists them)"
 
 
 def render_text(audit: AuditResult) -> Iterator[str]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, print_table, reporter, show_json
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, print_lines, print_table, reporter, show_json
+from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit.lab.topology import MAX_AGENTS, MAX_GIB, MAX_SERVERS, LabDatastore, LabSpec
 
@@ -78,8 +80,12 @@ def up(
     from drkit.lab import lifecycle
     from drkit.lab.lab_status import collect_status
 
-    with reporter() as progress:
-        lifecycle.up(client, spec, progress, k3s=release, workload=workload)
+    try:
+        with reporter() as progress:
+            lifecycle.up(client, spec, progress, k3s=release, workload=workload)
+    except DrkitError as error:
+        error.hint = error.hint or f"run the same command again to resume; to start over: drkit lab down --name {name}"
+        raise
     _print_status(collect_status(client, name), as_json=as_json)
 
 
@@ -109,7 +115,7 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
 
     client = docker_engine.connect()
 
-    from drkit.lab import lifecycle
+    from drkit.lab import containers, lifecycle
 
     with reporter() as progress:
         removed = lifecycle.down(client, spec.name, progress)
@@ -117,6 +123,8 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
         show_json({"name": spec.name, "removed": removed})
     else:
         print(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
+        if not removed and (others := containers.list_labs(client)):
+            print_lines([f"existing labs: {', '.join(others)}", f"to remove one: drkit lab down --name {others[0]}"])
 
 
 @handle_errors
@@ -131,7 +139,6 @@ def balancer(
 
     The defaults are those of the reference cluster.
     """
-    from drkit.common.errors import PreflightFailed, UsageError
     from drkit.lab.routing_config import HaproxyCheck
 
     try:
@@ -229,18 +236,33 @@ def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
         for node in document["nodes"]
     ]
     print_table(["NODE", "ROLE", "ADDRESS", "STATE"], rows)
-    storage_box = document["box"]
-    print(
-        f"log in         ssh -i {document['ssh']['key']} -o UserKnownHostsFile={document['ssh']['known_hosts']} root@…"
-    )
-    print(f"k3s            {document['k3s']['version'] or 'does not answer'}")
-    print(f"kubeconfig     {document['kubeconfig'] or 'none yet'}")
-    print(f"Storage Box    {storage_box['url']}")
-    print(f"load balancer  {document['load_balancer']['address']}")
-    print(f"DNS server     {document['dns']['address']} for {document['dns']['zone']}")
-    print(f"configuration  {document['config']}")
+    lines = [
+        f"k3s            {document['k3s']['version'] or 'does not answer'}",
+        f"kubeconfig     {document['kubeconfig'] or 'none yet'}",
+        f"Storage Box    {document['box']['url']}",
+        f"load balancer  {document['load_balancer']['address']}",
+        f"DNS server     {document['dns']['address']} for {document['dns']['zone']}",
+        f"configuration  {document['config']}",
+    ]
     if (workload := document["workload"]) is not None:
-        state = "healthy" if workload["healthy"] else "not healthy"
-        print(f"workload       {state}, {' '.join(workload['sites'].values())}")
-        for problem in workload["problems"]:
-            print(f"               {problem}")
+        lines.append(f"workload       {'healthy' if workload['healthy'] else 'not healthy'}")
+        lines += [f"               {detail}" for detail in (*workload["sites"].values(), *workload["problems"])]
+    print_lines([*lines, "", *_next_steps(document)])
+
+
+def _next_steps(document: dict[str, Any]) -> list[str]:
+    if document["state"] != "up":
+        return [
+            "next: resume it, with the options that it was created with, or remove it",
+            f"  drkit lab up --name {document['name']}",
+            f"  drkit lab down --name {document['name']}",
+        ]
+    directory = Path(document["config"]).parent
+    key, known_hosts = (Path(document["ssh"][name]).relative_to(directory) for name in ("key", "known_hosts"))
+    return [
+        "next: take a backup",
+        f"  cd {shlex.quote(str(directory))}",
+        "  drkit backup",
+        "to log in to a node from that directory:",
+        f"  ssh -i {key} -o UserKnownHostsFile={known_hosts} root@{document['nodes'][0]['address']}",
+    ]

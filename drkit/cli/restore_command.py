@@ -170,7 +170,7 @@ class RestoreCommand:
             with TargetMachines(plan, self._setup.config) as machines:
                 resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
         except ConfigurationError as error:
-            return f"{error.message} ({error.hint})"
+            return f"{error.message} ({error.hint})" if error.hint else error.message
         return ""
 
     def execute(self, request: RestoreRequest, *, resume: bool) -> None:
@@ -397,11 +397,13 @@ def get_target(config: Config, to: str) -> Target:
         if similar := difflib.get_close_matches(to, list(config.clusters), n=1, cutoff=0.8):
             raise ConfigurationError(f"clusters: there is no target {to}", f"did you mean --to {similar[0]}?")
         configured = ", ".join(config.clusters) or "none"
+        # Backups record these settings only with cluster.token.
+        servers = "" if config.cluster.token else ",\n    server_type: cx23, location: fsn1, image: debian-13"
         raise ConfigurationError(
             f"clusters: there is no target {to} (configured: {configured})",
             "add it under clusters, as a database or as a cluster:\n"
             f"  {to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}\n"
-            f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}}}",
+            f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}{servers}}}",
         )
     return target
 

@@ -21,6 +21,7 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 from weakref import WeakKeyDictionary
@@ -74,8 +75,8 @@ def clean_environment() -> dict[str, str]:
 
 
 def tail(text: str) -> str:
-    """Return the last lines of ``text`` for an error message, with secrets masked."""
-    lines = [line for line in text.splitlines() if line.strip()]
+    """Return the last lines of ``text`` for an error message, without repeats and with secrets masked."""
+    lines = [line for line, _ in groupby(line for line in text.splitlines() if line.strip())]
     return mask("\n".join(lines[-TAIL_LINES:]))
 
 

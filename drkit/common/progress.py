@@ -288,18 +288,15 @@ class TerminalReporter:
         from rich.console import Console  # noqa: PLC0415 - slow to import
         from rich.progress import (  # noqa: PLC0415 - slow to import
             BarColumn,
-            DownloadColumn,
             Progress,
             TextColumn,
             TimeElapsedColumn,
-            TransferSpeedColumn,
         )
 
         self._progress = Progress(
             TextColumn("{task.description}"),
             BarColumn(),
-            DownloadColumn(),
-            TransferSpeedColumn(),
+            TextColumn("{task.fields[transferred]}"),
             TimeElapsedColumn(),
             # rich's colors assume a dark background. Only the terminal's own text color is readable on every one.
             console=Console(stderr=True, no_color=True),
@@ -320,7 +317,7 @@ class TerminalReporter:
             return
         from rich.markup import escape  # noqa: PLC0415 - see __enter__
 
-        bar = progress.add_task(escape(mask(name)), total=None)
+        bar = progress.add_task(escape(mask(name)), total=None, transferred="")
         task = _Bar(progress, bar)
         with _report_outcome(self, name, task):
             try:
@@ -347,11 +344,14 @@ class _Bar:
     def __init__(self, progress: Progress, bar: TaskID) -> None:
         self.done = 0
         self._progress, self._bar = progress, bar
+        self._started_at = time.monotonic()
 
     def update(self, done: int, total: int | None = None) -> None:
         self.done = done
+        speed = done / max(time.monotonic() - self._started_at, 1.0)
+        transferred = f"{format_size(done)}{f' of {format_size(total)}' if total else ''}, {format_size(speed)}/s"
         with suppress(KeyError):  # a worker thread may report after its task has ended
-            self._progress.update(self._bar, completed=done, total=total)
+            self._progress.update(self._bar, completed=done, total=total, transferred=transferred)
 
 
 class _CallbackHandler(logging.Handler):

@@ -98,8 +98,14 @@ def join_truncated(names: Sequence[str], limit: int) -> str:
 
 
 def first_lines(lines: Sequence[str], limit: int) -> list[str]:
-    """Return up to ``limit`` lines, followed by a line that counts the rest."""
-    return [*lines[:limit], *([f"and {len(lines) - limit} more"] if len(lines) > limit else [])]
+    """Return the first ``limit`` lines, followed by a line that counts the rest if that is shorter."""
+    shown = count_shown(len(lines), limit)
+    return [*lines[:shown], *([f"and {len(lines) - shown} more"] if len(lines) > shown else [])]
+
+
+def count_shown(total: int, limit: int) -> int:
+    """Return how many of ``total`` rows to show. A single extra row takes no more room than "and 1 more"."""
+    return total if total <= limit + 1 else limit
 
 
 def format_duration(seconds: float) -> str:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import EXIT_CODES
 from drkit.common.redaction import mask
-from drkit.common.text_format import format_age, printable
+from drkit.common.text_format import count_shown, format_age, printable
 from drkit.monitor.job_events import BACKUP, JobChange
 from drkit.monitor.status_assessment import NOTE, VAULTS_BUSY
 from drkit.points.retention import SHRINKAGE_KEY_PREFIX
@@ -173,8 +173,9 @@ def _format_duration(alert: SentAlert, now: datetime) -> str:
 
 
 def _limit_lines(lines: Sequence[str]) -> list[str]:
-    more = [f"and {len(lines) - _MAX_LINES} more: drkit status"] if len(lines) > _MAX_LINES else []
-    return [sanitize_line(line) for line in lines[:_MAX_LINES]] + more
+    shown = count_shown(len(lines), _MAX_LINES)
+    more = [f"and {len(lines) - shown} more: drkit status"] if len(lines) > shown else []
+    return [sanitize_line(line) for line in lines[:shown]] + more
 
 
 def sanitize_line(text: str) -> str:

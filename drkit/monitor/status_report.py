@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.html import html_document, html_figures, html_table
 from drkit.common.text_format import (
+    count_shown,
     escape_html,
     first_lines,
     format_age,
@@ -64,7 +65,7 @@ def build_tables(assessment: StatusAssessment) -> Iterator[StatusTable]:
         _jobs_table,
     ):
         table = build(assessment)
-        rows = list(table.rows[:MAX_ROWS])
+        rows = list(table.rows[: count_shown(len(table.rows), MAX_ROWS)])
         if omitted := len(table.rows) - len(rows):
             rows.append((f"and {omitted} more: drkit status --json", *[""] * (len(table.columns) - 1)))
         if rows:
@@ -239,12 +240,13 @@ def _jobs_table(assessment: StatusAssessment) -> StatusTable:
 def render_status_text(assessment: StatusAssessment, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
     yield printable(format_headline(assessment))
-    for finding in assessment.findings[:_MAX_FINDINGS]:
+    shown = count_shown(len(assessment.findings), _MAX_FINDINGS)
+    for finding in assessment.findings[:shown]:
         mark = "-" if finding.severity == NOTE else "!"
         yield printable(f"  {mark} {finding.text}")
         yield printable(f"      {finding.hint}")
-    if len(assessment.findings) > _MAX_FINDINGS:
-        yield f"    and {len(assessment.findings) - _MAX_FINDINGS} more: drkit status --json"
+    if len(assessment.findings) > shown:
+        yield f"    and {len(assessment.findings) - shown} more: drkit status --json"
     yield ""
     width = max(len(label) for label, _ in summarize_activity(assessment))
     for label, value in summarize_activity(assessment):

@@ -40,6 +40,7 @@ _CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 LAB_BALANCER = "balancer"
 """The name of a lab's only load balancer."""
+_EXAMPLES = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
 
@@ -222,6 +223,13 @@ class _ResourcePlanner:
     def _config_error(self, key: str, expected: str) -> ConfigurationError:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
 
+    def _not_recorded_error(self, key: str, node: _Node) -> ConfigurationError:
+        unset = [f"{name}: {value}" for name, value in _EXAMPLES.items() if not getattr(self._target, name)]
+        return ConfigurationError(
+            f"{self._section}.{key}: expected a value such as {_EXAMPLES[key]}: the backup has none for {node.name}",
+            f"for example, add to {self._section}: {{{', '.join(unset)}}}",
+        )
+
     def _configured_nodes(self, entries: Iterable[Any], role: str) -> list[_Node]:
         names = [entry if isinstance(entry, str) else str(entry.name) for entry in entries]
         return [_Node(name, role, self._find_old_server(name)) for name in names]
@@ -276,7 +284,7 @@ class _ResourcePlanner:
     ) -> str:
         value = configured or recorded.get("name") or default
         if value is None:
-            raise self._config_error(key, f"a value: the backup has none for {node.name}")
+            raise self._not_recorded_error(key, node)
         return str(value)
 
     def _image(self, node: _Node) -> str:
@@ -284,7 +292,7 @@ class _ResourcePlanner:
         # A snapshot has no name, only an id.
         value = self._target.image or recorded.get("name") or recorded.get("id")
         if value is None:
-            raise self._config_error("image", f"an image such as debian-13: the backup has none for {node.name}")
+            raise self._not_recorded_error("image", node)
         return str(value)
 
     def _firewalls(self, node: _Node) -> tuple[str, ...]:

@@ -241,7 +241,8 @@ def _check_dns_on_only_server(context: RuleInput) -> Iterator[Finding]:
                 f"{on_server} of {len(workload.nodes)} pods on {servers[0]}, the only server: while it is down,"
                 " endpoints are not updated and that share of DNS lookups fails",
                 workload.patch_fix(
-                    "keep it on agents", {"affinity": {"nodeAffinity": _agent_only_affinity(workload.spec)}}
+                    "add a node affinity that keeps its pods on agents",
+                    {"affinity": {"nodeAffinity": _agent_only_affinity(workload.spec)}},
                 ),
                 lasting=True,
             )

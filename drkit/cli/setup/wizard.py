@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import sys
 from dataclasses import asdict, dataclass, replace
@@ -23,6 +24,7 @@ from drkit.cli.setup.discover import (
     discover_cluster,
 )
 from drkit.cli.verify import verify
+from drkit.cluster.k3s import KUBECONFIG
 from drkit.common import state
 from drkit.common.config.model import config_schema
 from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
@@ -35,6 +37,7 @@ from drkit.providers.hetzner.storage_box import connect
 from drkit.vault.borg import require_creatable
 
 _DSN_VARIABLE = "DATABASE_URL"
+_NAME = re.compile(r"\w[\w.-]{0,62}")
 _DSN_FORM = "postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
 
 
@@ -67,6 +70,8 @@ def run_init(request: InitRequest) -> None:
     else:
         discovery = discover_cluster(options)
     discovery, dsn = _choose_database(request, discovery)
+    if request.interactive and not (discovery.database or discovery.machines):
+        discovery = _ask_for_cluster(options) or discovery
     if not request.as_json:
         _print_discovery(discovery)  # after the question: what a cluster lacks is of no use to a user who has none
     discovery = _choose_name_and_vault(request, discovery)
@@ -117,6 +122,23 @@ def _wants_one_database(request: InitRequest, discovery: DiscoveredCluster) -> b
     )
 
 
+def _ask_for_cluster(options: InitOptions) -> DiscoveredCluster | None:
+    """Ask for a kubeconfig until one leads to nodes. Return None if the user continues without one."""
+    question = "Path of the cluster's kubeconfig (empty to skip)"
+    while answer := typer.prompt(question, default="", show_default=False).strip():
+        path = Path(os.path.expanduser(answer))  # noqa: PTH111 - Path.expanduser raises for an unknown user
+        if not os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises in an unreadable directory
+            print_notice(f"{path}: no such file; on a k3s server it is {KUBECONFIG}")
+            continue
+        discovery = discover_cluster(replace(options, kubeconfig=path))
+        if discovery.machines:
+            return discovery
+        failed = [item for item in discovery.missing if item.subject.startswith(("kubeconfig", "nodes"))]
+        reasons = "".join(f": {item.reason}\n{item.hint}" for item in failed[:1])
+        print_notice(f"found no nodes through {path}{reasons}".strip())
+    return None
+
+
 def _test_connection(text: str, *, ask_password: bool) -> tuple[Dsn, str]:
     """Return a connection string that works, parsed and as text. It includes a password that was asked for."""
     import psycopg
@@ -142,10 +164,7 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
     if not request.interactive:
         return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
     if not discovery.name:
-        name = typer.prompt("Name for these backups", default=name)
-        while owner := find_name_owner(name, besides=request.to):
-            print_notice(f"{owner[0]} already uses the name {name} on this machine")
-            name = typer.prompt("Another name")
+        name = _ask_for_name(name, request.to)
     while not (vault or request.storage_box):
         print("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
         answer = typer.prompt("Store them in", default=directory)
@@ -157,6 +176,18 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
         else:
             vault = location
     return replace(discovery, name=name, vault=vault)
+
+
+def _ask_for_name(default: str, config: Path) -> str:
+    name: str = typer.prompt("Name for these backups", default=default).strip()
+    while True:
+        if not _NAME.fullmatch(name):
+            print_notice("expected a name such as production: up to 63 letters, digits, '.', '_' or '-'")
+        elif owner := find_name_owner(name, besides=config):
+            print_notice(f"{owner[0]} already uses the name {name} on this machine")
+        else:
+            return name
+        name = typer.prompt("Another name").strip()
 
 
 def _vault_location(text: str) -> str:

@@ -111,7 +111,7 @@ def judge_record(entries: Iterable[RecordEntry]) -> Verdict:
         *validate_run(drill, grouped, history),
         *findings,
         *_check_recovery(drill, grouped, history),
-        *check_expected_events(drill, recoveries),
+        *(() if history.first_sent is None else check_expected_events(drill, recoveries)),
         *check_concurrent_backup(drill, grouped.events),
         *check_watch_errors(events),
         *check_patches(drill, patch_status),
@@ -182,8 +182,11 @@ def _judge_series(
         failed = [request for request in delivered if not request.ok]
         detected = [replace(outage, parts=causes.break_down(outage, spec.probe, path, failed)) for outage in detected]
         predicted = None if spec.session else grouped.begin.predicted.get(spec.probe.name)
-        results.append(summarize_series(spec, requests, detected, skipped, predicted))
-        findings += check_window(spec.name, results[-1])
+        series = summarize_series(spec, requests, detected, skipped, predicted)
+        if history.first_sent is None:  # windows limit the outage that a fault causes
+            series = replace(series, window=None, beyond=None)
+        results.append(series)
+        findings += check_window(spec.name, series)
     known = {(spec.probe.name, spec.session) for spec in expected}
     for name, session in sorted(grouped.requests.keys() - known):
         findings.append(note(f"ignored requests of {series_name(name, session=session)}: not part of this drill"))

@@ -8,6 +8,7 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from drkit.common.text_format import first_lines
 from drkit.drill.judge.entries import SentRequest
 from drkit.drill.judge.outages import LATE_SECONDS, percentile
 from drkit.drill.record import BEFORE, DONE
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from drkit.drill.verdict import Outage, VerdictFinding
 
 
+_MAX_LISTED_PROBLEMS = 3
 _CPU_BUDGET_CORES = 0.5
 _CLOCK_TOLERANCE_SECONDS = 0.001
 """How early a request may appear to be sent, due to clock resolution."""
@@ -45,14 +47,9 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
         yield invalid(
             f"requests continue {format_seconds(_last_due(grouped) - end.at)} after the end: the record is damaged"
         )
-    yield from _validate_faults(faults)
+    yield from _validate_injection(_last_steady_check(grouped.steady, faults), faults)
     if not drill.injections:
         yield invalid("the drill has no fault")
-    steady = _last_steady_check(grouped.steady, faults)
-    if steady is not None and not steady.holds:
-        yield invalid(
-            f"the steady state did not hold before the fault{f': {steady.message}' if steady.message else ''}"
-        )
     if grouped.usage:
         usage = grouped.usage[-1]
         share = usage.cpu_seconds / usage.wall_seconds if usage.wall_seconds > 0 else 0.0
@@ -63,6 +60,18 @@ def validate_run(drill: Drill, grouped: GroupedEntries, faults: FaultHistory) ->
                 f"this machine was suspended for {format_seconds(usage.suspended_seconds)}:"
                 " nothing was measured in that time"
             )
+
+
+def _validate_injection(steady: SteadyStateCheck | None, faults: FaultHistory) -> Iterator[VerdictFinding]:
+    """Yield a failed steady state first, because it is the cause of what follows."""
+    if steady is not None and not steady.holds:
+        problems = "; ".join(first_lines(steady.message.split("; "), _MAX_LISTED_PROBLEMS))
+        detail = f": {problems}" if problems else ""
+        if faults.first_sent is None:
+            yield invalid(f"the cluster was unhealthy before the drill, so no fault was injected{detail}")
+            return
+        yield invalid(f"the steady state did not hold before the fault{detail}")
+    yield from _validate_faults(faults)
 
 
 def _validate_faults(faults: FaultHistory) -> Iterator[VerdictFinding]:

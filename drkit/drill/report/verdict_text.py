@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 
 _SUMMARY_REMARKS = 3
+_INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit runbook drill-refused-or-invalid"
 _PROBE_HEADINGS = ("PROBE", "WINDOW", "LONGEST OUTAGE", "", "FAILED", "P50", "P99", "PREDICTED")
 _FAULT_HEADINGS = ("FAULT", "TARGET", "SENT", "ACKNOWLEDGED", "OBSERVED", "REVERTED")
 
@@ -99,8 +100,9 @@ def render_verdict_summary(verdict: Verdict) -> list[str]:
         "",
         *format_table(_PROBE_HEADINGS[:4], [_probe_row(series)[:4] for series in verdict.series]),
         "",
-        *_main_cause(verdict),
+        *(_main_cause(verdict) if any(fault.sent is not None for fault in verdict.faults) else ()),
         *first_lines([*remarks, *_note_lines(verdict.notes)], _SUMMARY_REMARKS),
+        *([_INVALID_NEXT_STEP] if verdict.outcome == INVALID else []),
     ]
 
 

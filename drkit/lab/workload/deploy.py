@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 _HEALTHY_SECONDS = 300.0
 _WEB_SECONDS = 60.0
 _WEBHOOK_SECONDS = 60.0
+_API_RESTART_SECONDS = 120.0
+_API_DOWN = ("connection refused", "was refused", "apiserver not ready")
 _HTTP_TIMEOUT_SECONDS = 8.0
 _UPLOAD_DIRECTORY = "/var/lib/lab/workload"
 _TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
@@ -159,7 +161,26 @@ class _ServerShell:
         containers.write_files(self.container, [ContainerFile(path, text, 0o600)])
         # Validation would download the OpenAPI documents. Server-side apply rejects unknown fields anyway.
         options = ("--server-side", "--force-conflicts", "--field-manager=drkit-lab", "--validate=false")
-        self.kubectl("apply", *options, "-f", path)
+        failure = ""
+
+        def is_applied() -> bool:
+            nonlocal failure
+            try:
+                self.kubectl("apply", *options, "-f", path)
+            except DrkitError as error:
+                failure = error.message
+                if "webhook" in failure or not any(symptom in failure for symptom in _API_DOWN):
+                    raise
+                return False  # k3s restarts if a busy host makes it lose its leader election
+            return True
+
+        containers.wait_until(
+            "the API server did not answer",
+            is_applied,
+            _API_RESTART_SECONDS,
+            lambda: failure,
+            containers.CLUSTER_POLL_SECONDS,
+        )
 
     def psql(self, instance: str, database: str, *arguments: str, script: str = "") -> str:
         call = ["psql", "-XqtA", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, *arguments]

@@ -274,6 +274,7 @@ def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: 
     rows = [[printable(source.source), source.point, format_age(source.age)] for source in restore_plan.sources]
     lines += format_table(["SOURCE", "POINT", "AGE"], rows)
     lines += [f"warning: {printable(warning)}" for warning in restore_plan.warnings]
+    lines += [f"note: {printable(note)}" for note in restore_plan.notes]
     rows = [
         [
             str(number),

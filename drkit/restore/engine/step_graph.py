@@ -83,6 +83,8 @@ class RestorePlan:
     request: RestoreRequest = field(default_factory=RestoreRequest, kw_only=True)
     skipped: tuple[str, ...] = field(default=(), kw_only=True)
     """The requested sources that no step can load. They count as unverified."""
+    notes: tuple[str, ...] = field(default=(), kw_only=True)
+    """Explanations for ``--plan`` that need no action."""
 
     def __post_init__(self) -> None:
         validate_steps(self.steps)

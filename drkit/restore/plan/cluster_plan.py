@@ -184,7 +184,9 @@ class _StepBuilder:
         spec, before = self._spec, fence_steps
         title = "wait for SSH and pin the host key"
         if spec.provider != SSH:
-            network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
+            network_title = "create or adopt network, subnet and SSH key"
+            if spec.firewall:
+                network_title = "create or adopt network, subnet, firewall, SSH key and placement group"
             before = (self._add(NETWORK, network_title, fence_steps),)
             title = f"create or adopt the server; {title}"
         for name, details in self._nodes.items():

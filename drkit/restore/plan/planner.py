@@ -245,6 +245,7 @@ class RestorePlanner:
                 resolved.spec.mode,
                 request=request,
                 skipped=resolved.skipped,
+                notes=resolved.notes,
             )
         except ValueError as error:
             # An external database of the target may have the same name as a CloudNativePG database.

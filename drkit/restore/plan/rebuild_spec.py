@@ -129,6 +129,7 @@ class RebuildSpec:
         all_roles: create all of those roles, not only the needed ones.
         empty_volumes: the volumes (``NAMESPACE/CLAIM``) and PostgreSQL clusters that have no backup.
         balancer: whether to plan this step; likewise ``health`` and ``patches``.
+        firewall: whether the backup records the old Hetzner servers, whose firewalls the new ones get.
         dns: the DNS names to update.
     """
 
@@ -151,6 +152,7 @@ class RebuildSpec:
     reused_volumes: tuple[NetworkVolume, ...] = ()
     replaced_volumes: tuple[str, ...] = ()
     balancer: bool = False
+    firewall: bool = False
     dns: tuple[str, ...] = ()
     health: bool = False
     patches: bool = False

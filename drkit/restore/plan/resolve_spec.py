@@ -52,6 +52,7 @@ class ResolvedRebuild:
     sources: tuple[str, ...]
     warnings: tuple[str, ...]
     skipped: tuple[str, ...]
+    notes: tuple[str, ...]
 
 
 def resolve_rebuild(
@@ -82,6 +83,7 @@ class _Resolver:
         self._warnings: list[str] = []
         self._used_sources: list[str] = []
         self._skipped: list[str] = []
+        self._notes: list[str] = []
 
     def resolve(self) -> ResolvedRebuild:
         request, target, is_full = self._request, self._target, self._mode != PARTIAL
@@ -123,6 +125,7 @@ class _Resolver:
             replaced_volumes=tuple(volume_plan.replaced),
             empty_volumes=(*volume_plan.empty, *self._empty_databases(clusters)) if is_full else (),
             balancer=takes_traffic and self._has_balancer(),
+            firewall=self._inherits_firewall(),
             dns=tuple(entry if isinstance(entry, str) else entry.name for entry in target.dns) if takes_traffic else (),
             health=takes_traffic and bool(self._config.health),
             patches=is_full and bool(self._config.patches),
@@ -132,6 +135,7 @@ class _Resolver:
             tuple(dict.fromkeys(self._used_sources)),
             tuple(self._warnings),
             (*self._skipped, *volume_plan.skipped),
+            tuple(self._notes),
         )
 
     def _check_rehearsal(self) -> None:
@@ -160,8 +164,11 @@ class _Resolver:
                 f"--namespace {not_renamed[0]}=NEW"
             )
 
+    def _inherits_firewall(self) -> bool:
+        return self._target.provider == HETZNER and bool((self._backup.topology.get("hetzner") or {}).get("servers"))
+
     def _check_firewall(self) -> None:
-        if self._target.provider == HETZNER and not (self._backup.topology.get("hetzner") or {}).get("servers"):
+        if self._target.provider == HETZNER and not self._inherits_firewall():
             self._warnings.append(
                 "the new servers get no firewall, because the backup has no record of the old Hetzner servers (see"
                 " cluster.token): API (6443/tcp), kubelet (10250/tcp) and VXLAN (8472/udp) will be public; create a"
@@ -265,6 +272,8 @@ class _Resolver:
             members = by_cluster.setdefault(cluster, [])
             if self._request.only or not database_plan.is_empty_maintenance(source):
                 members.append(DatabaseSpec(source.name.split("/", 3)[3], self._use_archive(source.name)))
+            else:
+                self._notes.append(f"{source.name} is left out: it is empty, and every new cluster has one")
         specs = []
         for cluster, members in by_cluster.items():
             namespace, _, name = cluster.partition("/")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from ruamel.yaml import YAML
 
+from drkit.cli.lab import _print_status
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed
 from drkit.lab import docker_engine, generated_files, routing_config
@@ -200,3 +201,19 @@ def test_lab_is_up_only_with_all_containers_nodes_and_configuration(tmp_path: Pa
         == "incomplete"
     )
     assert describe_lab(lab, {}, [], None, lab_files)["nodes"][0]["state"] == "missing"
+
+
+def test_status_ends_with_the_next_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    lab, lab_files = make_lab(), LabFiles(tmp_path)
+    running = {container.name: "running" for container in lab.containers}
+    lab_files.config.write_text("")
+
+    def printed(ready: list[str]) -> str:
+        _print_status({**describe_lab(lab, running, ready, None, lab_files), "workload": None}, as_json=False)
+        return capsys.readouterr().out
+
+    assert f"drkit lab up --name {lab.spec.name}" in printed([])
+    output = printed([node.member for node in lab.nodes])
+    assert f"  cd {tmp_path}\n  drkit backup\n" in output
+    assert output.endswith(f" root@{lab.nodes[0].address}\n")
+    assert all(len(line) <= 80 for line in output.splitlines() if str(tmp_path) not in line)

@@ -332,3 +332,14 @@ def test_partial_rehearsal_requires_a_new_namespace() -> None:
     database = f"database/{MAIN}/docfast"
     with pytest.raises(UsageError, match="--namespace postgres=NEW"):
         resolve_restore(backup, only=(database,), target=target, expires=EXPIRES)
+
+
+def test_omitted_postgres_database_is_explained() -> None:
+    (note,) = resolve_restore(make_backup(reference_sources())).notes
+    assert note.startswith(f"database/{MAIN}/postgres is left out: it is empty")
+
+
+def test_no_step_promises_a_firewall_that_the_backup_does_not_record() -> None:
+    resolved = resolve_restore(make_backup(reference_sources()))
+    assert any("no firewall" in warning for warning in resolved.warnings)
+    assert not any("firewall" in step.title for step in cluster_plan.build_cluster_steps(resolved.spec))

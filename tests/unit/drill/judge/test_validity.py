@@ -27,6 +27,7 @@ from drkit.drill.record import (
     ProberUsage,
     SteadyStateCheck,
 )
+from drkit.drill.report.verdict_text import render_verdict_summary
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
 from tests.unit.drill.judge.record_edits import (
@@ -366,3 +367,13 @@ def test_invalid_run_also_reports_exceeded_windows() -> None:
         (False, True),
     ]
     assert judge_record(page_drill(16.0).entries()).outcome == EXCEEDED
+
+
+def test_drill_on_an_unhealthy_cluster_reports_only_that_and_a_next_step() -> None:
+    entries = edit_entries(page_drill(20).entries(), FaultPhase, lambda _: None)
+    verdict = judge_record(_set_initial_steady_state(entries, holds=False))
+    lines = render_verdict_summary(verdict)
+    assert lines[0] == "invalid: the cluster was unhealthy before the drill, so no fault was injected: w2 is down"
+    assert any(series.outages for series in verdict.series)
+    assert not any("exceeded" in line or "main cause" in line for line in lines)
+    assert lines[-1].endswith("drkit runbook drill-refused-or-invalid")

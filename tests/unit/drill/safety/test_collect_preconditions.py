@@ -126,11 +126,11 @@ def test_backup_in_unreachable_vault_is_ignored() -> None:
 
 def test_unfinished_restore_is_detected_by_suspended_workloads() -> None:
     """This also detects a restore that was started on another machine."""
-    names = ("api", "mail", "shop", "web")
+    names = ("api", "mail", "shop", "web", "worker")
     objects = [{"kind": DEPLOYMENT, "metadata": {"namespace": "shop", "name": name}, "spec": {}} for name in names]
     assert not unfinished_restores({DEPLOYMENT: objects})
     (message,) = unfinished_restores({DEPLOYMENT: [suspend(obj) for obj in objects], POOLER: []})
-    assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 1 more")
+    assert message.endswith("restored: Deployment shop/api, Deployment shop/mail, Deployment shop/shop, and 2 more")
     (refusal,) = find_refusals(Drill("d", "", 1.0, (), (), 3, 60.0), Preconditions(NOON, lab=True, restores=(message,)))
     assert (refusal.name, refusal.forceable) == ("restoring", True)
 

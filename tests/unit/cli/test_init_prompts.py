@@ -1,0 +1,42 @@
+"""The questions of ``drkit init``."""
+
+from __future__ import annotations
+
+import io
+from typing import TYPE_CHECKING
+
+from drkit.cli.setup.discover import InitOptions
+from drkit.cli.setup.wizard import InitRequest, run_init
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pytest
+
+
+def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    absent, broken, config = tmp_path / "absent", tmp_path / "broken", tmp_path / "drkit.yaml"
+    broken.write_text("{}")
+    answers = ["n", str(absent), str(broken), "", "~/.local/state/x/kubeconfig", "production", str(tmp_path / "vaults")]
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(answers) + "\n"))
+    monkeypatch.setattr(InitRequest, "interactive", True)
+    options = InitOptions("", environment={"KUBECONFIG": str(absent)})
+    run_init(
+        InitRequest(
+            to=config,
+            options=options,
+            database="",
+            storage_box="",
+            make_passphrase=False,
+            force=False,
+            as_json=False,
+            no_input=False,
+        )
+    )
+    notices = capsys.readouterr().err
+    assert f"{absent}: no such file" in notices
+    assert f"found no nodes through {broken}: " in notices
+    assert "expected a name such as production" in notices
+    assert "name: production" in config.read_text().replace('"', "")
