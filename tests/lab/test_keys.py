@@ -219,6 +219,7 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
     owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
+    assert "NOT INCLUDED: clusters.spare.token" in owner.check(owner.site.path / "b.age")
     assert "NOT INCLUDED: clusters.spare.token" in result.out
     manifest = json.loads(owner.decrypt(owner.site.path / "b.age")["manifest.json"])
     assert [entry["name"] for entry in manifest["missing"]] == ["clusters.spare.token"]

@@ -10,7 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.backup.wal_maintenance import ContinuousStatus
 from drkit.common import state
+from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.progress import TextLog
 from drkit.monitor import status_report
@@ -211,6 +213,14 @@ def test_verdict_is_the_worst_finding_and_has_a_reason(
     html_checks.self_contained(status_report.render_status_html(result))
 
 
+@pytest.mark.parametrize(("kind", "method"), [("database", "restored"), ("manifests", "read"), ("datastore", "read")])
+def test_only_what_was_loaded_into_a_server_is_called_restored(kind: str, method: str) -> None:
+    facts = make_facts(point(NOON, [source()]))
+    sources = tuple(replace(item, kind=kind, verified_at=format_timestamp(NOON)) for item in facts.status.sources)
+    result = assess_status(replace(facts, status=replace(facts.status, sources=sources)))
+    assert any(line.endswith(f" ago, {method}") for line in status_report.render_status_text(result))
+
+
 def test_first_line_has_the_verdict_and_output_has_no_escape_codes() -> None:
     lines = list(status_report.render_status_text(assess_status(make_facts(point(NOON, [source(), source(EVIL)])))))
     assert lines[0] == "docfast: AT RISK: no backup has been verified by a restore"
@@ -349,3 +359,13 @@ def test_combined_cronjob_backup_is_listed_unless_scheduler_records_exist(tmp_pa
     assert [job.name for job in job_records.read_job_facts(configuration, tmp_path / "drkit.yaml", NOON)] == [
         "backup/cluster"
     ]
+
+
+def test_activity_shows_the_wal_lag_and_an_unknown_rto() -> None:
+    failed_restore = RestoreFacts("spare", "r1", "2026-03-01T00:00:00Z", "etcd", 12.0, None, finished=False)
+    streams = (ContinuousStatus(source="database/a", lag_seconds=31), ContinuousStatus(source="database/b"))
+    facts = make_facts(GOOD_POINT, restores=(failed_restore,), continuous=streams)
+    activity = dict(status_report.summarize_activity(assess_status(facts)))
+    assert activity["RTO of the last restore"] == "unknown: it was not complete"
+    assert (activity["WAL lag of database/a"], activity["WAL lag of database/b"]) == ("31 s", "unknown")
+    assert ("RTO of the last restore", "never") in status_report.summarize_activity(assess_status(make_facts()))
