@@ -68,7 +68,7 @@ def run_init(request: InitRequest) -> None:
         discovery = discover_cluster(options)
     discovery, dsn = _choose_database(request, discovery)
     if not request.as_json:
-        _print_discovery(discovery)  # after the question: what a cluster lacks is of no use to a user who has none
+        _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
     discovery = _choose_name_and_vault(request, discovery)
     try:
         discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
