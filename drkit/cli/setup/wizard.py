@@ -73,7 +73,7 @@ def run_init(request: InitRequest) -> None:
     if request.interactive and not (discovery.database or discovery.machines):
         discovery = _ask_for_cluster(options) or discovery
     if not request.as_json:
-        _print_discovery(discovery)  # after the question: what a cluster lacks is of no use to a user who has none
+        _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
     discovery = _choose_name_and_vault(request, discovery)
     try:
         discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
