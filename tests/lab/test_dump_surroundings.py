@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.backup.verify_deep import ContentReport
 from drkit.cli.checks import service_checks
 from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
@@ -253,6 +254,18 @@ def test_check_warns_of_missing_client_programs(
     assert f"postgresql-client-{postgres.major}" in note.hint
 
 
+def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
+    site: Site, postgres: LabPostgres, database: Callable[..., str]
+) -> None:
+    site.write({"shop": database()})
+    config = load_config(site.config)
+    assert not service_checks.with_scratch_warning(config, "", [postgres.major]).warning
+    note = service_checks.with_scratch_warning(config, "", [postgres.major, 99])
+    assert note.warning
+    assert "postgresql-99" in note.hint
+    assert "docker pull postgres:99" in note.hint
+
+
 def test_files_with_another_collation_version_are_not_cloned(target: CaseServer) -> None:
     target.create("create collation unused (provider = icu, locale = 'de', version = '1')")
     access = target.access("pod")
@@ -329,5 +342,46 @@ def test_timescaledb(source: CaseServer, lab_directory: Path, tmp_path: Path, ex
         server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
         assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
         assert server.sql("table pg_db_role_setting") == []
-    with pytest.raises(PreflightFailed, match="a scratch server cannot test"):
+    assert verify_deep(backup) == ContentReport()
+
+
+def test_verification_names_a_missing_timescaledb(source: CaseServer, tmp_path: Path) -> None:
+    source.create()
+    backup = back_up(source.access(), tmp_path)
+    backup.entry.details["versions"]["extensions"]["timescaledb"] = "0.1"
+    backup.entry.details["extensions"]["needed_for_rows"].append("timescaledb")
+    with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
         verify_deep(backup)
+
+
+def test_computed_text_is_compared_across_encodings(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(
+        """create function twice(word text) returns text immutable return word || word;
+        create table word (spelling text, doubled text generated always as (twice(spelling)) stored);
+        insert into word values ('größe'); create materialized view stale as table word;
+        update word set spelling = 'grüße'; create materialized view fresh as table word""",
+        "template template0 encoding LATIN1 locale 'C'",
+    )
+    target.create()
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported([*result.refused, *result.warnings], ["view public.stale: computed again, with other contents"])
+
+
+def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create table item ()", "is_template true connection limit 7")
+    backup = back_up(source.access(), tmp_path)
+    backup.restore(target.access())
+    assert load_and_verify.restore_properties(backup.target(target.access())) == []
+    assert target.sql(f"select datistemplate, datconnlimit from pg_database where datname = '{NAME}'") == [(True, 7)]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_settings_of_a_prepared_database_do_not_stop_the_load(
+    source: CaseServer, target: CaseServer, tmp_path: Path, route: str
+) -> None:
+    source.create("create table word as select 'größe €' as spelling; create index on word (spelling)")
+    settings = ("role = shop", "client_encoding = latin1", "exit_on_error = on", "default_tablespace = nowhere")
+    target.create(";".join(f"alter database {NAME} set {setting}" for setting in settings))
+    assert back_up(source.access(route), tmp_path).restore(target.access(route)).refused == []
+    target.sql(f"alter database {NAME} reset all", "postgres")
+    assert target.sql("table word") == [("größe €",)]

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
+from drkit.cluster.kube.api import RBAC_DIRECTORY
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay, shutdown_socket
 from drkit.common import process
@@ -50,6 +51,7 @@ _NODE_UNAVAILABLE = re.compile(
 # setsid), so that group contains only the shells, the program and `cat`.
 # The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
 # The second half waits for the first one likewise: a shell that has only just forked would lose the signal.
+# "ready" comes from the process that becomes the program, because a signal during a fork reaches only the parent.
 # Only the program keeps stdout open: otherwise the runtime would never report its exit.
 _WATCHER_SCRIPT = """marker=$1; shift
 exec 3<&0 4>&2 </dev/null 2>/dev/null
@@ -58,10 +60,8 @@ trap : TERM
   trap : TERM
   exec 5<&0 6>/proc/self/fd/0 </dev/null
   { exec 6>&-; echo ready; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
-    echo ready >&6
-    exec 5<&- 6>&-
-    read -r ready
-    "$@" 2>&4 4>&-; status=$?
+    exec 2>&4 4>&- 5<&-
+    (echo ready >&6; read -r ready; exec "$@" 6>&-); status=$?
     trap '' TERM
     [ "$status" -ne 0 ] || printf %s "$marker"
     kill -s TERM 0
@@ -77,7 +77,10 @@ PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 _CONNECT_SECONDS = 15.0
 _ATTEMPTS = 3
 _TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
-_HINTS = {401: UNAUTHORIZED_HINT, 403: "grant access: kubectl apply -n NAMESPACE -f drkit/cluster/rbac-databases.yaml"}
+_HINTS = {
+    401: UNAUTHORIZED_HINT,
+    403: f"grant access: kubectl apply -n NAMESPACE -f {RBAC_DIRECTORY}/rbac-databases.yaml",
+}
 _CLOSE_SECONDS = 1.0
 
 _log = logging.getLogger(__name__)
