@@ -269,12 +269,13 @@ class RestoreCommand:
         plan, selected = plan_for(request, self._to)
         planner.load_details(selected)  # opens the descriptors, so that the plan reports a damaged one
         warnings = (*plan.warnings, *planner.fallbacks, *_other_vault_warnings(request, selected))
-        return replace(plan, warnings=warnings), selected
+        return replace(plan, warnings=warnings, cluster=self._setup.config.cluster.name), selected
 
     def _previous_runs(self) -> list[tuple[Journal, RestoreHistory]]:
-        """Return the restores to this target that were started on this machine, newest first."""
+        """Return this cluster's restores to this target that were started on this machine, newest first."""
         runs = ((run, journal.read_journal(run)) for run in reversed(journal.list_journals(slug(self._to))))
-        return [(run, history) for run, history in runs if history is not None]
+        cluster = self._setup.config.cluster.name
+        return [(run, history) for run, history in runs if history is not None and history.belongs_to(cluster)]
 
     def _interrupted_run(self, request: RestoreRequest) -> tuple[Journal, RestorePlan]:
         previous = attempt.find_resumable(self._previous_runs())

@@ -260,7 +260,7 @@ def gather_facts(
             for point in catalog.points
         ),
         drills=tuple(history.newest_verdicts(config.cluster.name).values()),
-        restores=read_latest_restores(state.state_dir() / "reports"),
+        restores=read_latest_restores(state.state_dir() / "reports", config.cluster.name),
         jobs=tuple(jobs),
         shrinkage=tuple(retention.unaccepted_losses(catalog.points)),
         escrow=escrow,
@@ -331,20 +331,22 @@ def _with_storage_box(vault: VaultFacts, config: Config) -> VaultFacts:
     return replace(vault, storage_box=result[1] if result else None)
 
 
-def read_latest_restores(reports: Path) -> tuple[RestoreFacts, ...]:
-    """Return the newest restore to each target from the report directory, newest first."""
+def read_latest_restores(reports: Path, cluster: str) -> tuple[RestoreFacts, ...]:
+    """Return a cluster's newest restore to each target from the report directory, newest first."""
     newest: list[RestoreFacts | None] = []
     for directory in sorted(reports.glob("*/")):
-        parsed = (_read_restore_report(path) for path in sorted(directory.glob("*.json"), reverse=True))
+        parsed = (_read_restore_report(path, cluster) for path in sorted(directory.glob("*.json"), reverse=True))
         newest.append(next((restore for restore in parsed if restore is not None), None))
     return tuple(sorted((restore for restore in newest if restore), key=lambda restore: restore.started, reverse=True))
 
 
-def _read_restore_report(path: Path) -> RestoreFacts | None:
+def _read_restore_report(path: Path, cluster: str) -> RestoreFacts | None:
     try:
         if path.stat().st_size > _MAX_REPORT_BYTES:
             return None
         document: Any = json.loads(path.read_text(encoding="utf-8"))
+        if fields.text(document, "cluster") not in {cluster, ""}:
+            return None
         started = fields.text(document, "started")
         parse_timestamp(started)
         seconds = float(document["rto_seconds"])

@@ -64,7 +64,7 @@ def reap_all(config: Config, now: datetime, reporter: Reporter) -> ReapResult:
         try:
             removed[target] = reap_target(config, target, now, reporter)
         except DrkitError as error:
-            (failed if _expired_journals(target, now) else skipped)[target] = error
+            (failed if _expired_journals(config, target, now) else skipped)[target] = error
     return ReapResult(removed, failed, skipped)
 
 
@@ -79,7 +79,7 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
         return ()
     with lock_target(target):
         removed = _delete_expired(config, target, now, reporter)
-        for restore_journal in _expired_journals(target, now):
+        for restore_journal in _expired_journals(config, target, now):
             restore_journal.write(status=journal.REMOVED)  # even if another machine deleted it
         return removed
 
@@ -94,12 +94,14 @@ def _delete_expired(config: Config, target: str, now: datetime, reporter: Report
         return tuple(reap_namespaces(connect(access, BULK_LIMITS), now))
 
 
-def _expired_journals(target: str, now: datetime) -> list[Journal]:
+def _expired_journals(config: Config, target: str, now: datetime) -> list[Journal]:
     """Return the journals of expired rehearsals that are not yet recorded as deleted."""
     expired = []
     for restore_journal in journal.list_journals(archive_names.slug(target)):
         history = journal.read_journal(restore_journal)
-        if history and history.expires and not history.destroyed and parse_timestamp(history.expires) <= now:
+        if history is None or not history.belongs_to(config.cluster.name):
+            continue
+        if history.expires and not history.destroyed and parse_timestamp(history.expires) <= now:
             expired.append(restore_journal)
     return expired
 

@@ -112,6 +112,10 @@ class RestoreHistory:
         """The expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore."""
         return str((self.plan.get("request") or {}).get("expires", ""))
 
+    def belongs_to(self, cluster: str) -> bool:
+        """Return whether the restore is not known to be that of another cluster."""
+        return self.plan.get("cluster") in {cluster, "", None}
+
     @property
     def attempts(self) -> int:
         """The number of times the restore was started or resumed."""

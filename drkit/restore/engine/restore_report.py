@@ -134,6 +134,7 @@ class RestoreReport:
 
     def as_json(self) -> dict[str, Any]:
         return {
+            "cluster": self.plan.cluster,
             "target": self.plan.target,
             "restore": self.restore,
             "mode": self.plan.mode,

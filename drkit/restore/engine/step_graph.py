@@ -85,6 +85,8 @@ class RestorePlan:
     """The requested sources that no step can load. They count as unverified."""
     notes: tuple[str, ...] = field(default=(), kw_only=True)
     """Explanations for ``--plan`` that need no action."""
+    cluster: str = field(default="", kw_only=True)
+    """The name of the backed-up cluster. Two setups on one machine may give their targets the same name."""
 
     def __post_init__(self) -> None:
         validate_steps(self.steps)
@@ -115,6 +117,7 @@ def parse_plan(document: Mapping[str, Any]) -> RestorePlan:
             mode=document["mode"],
             request=_parse_value(RestoreRequest, document["request"]),
             skipped=tuple(document.get("skipped", ())),
+            cluster=document.get("cluster", ""),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise PreflightFailed(

@@ -217,6 +217,20 @@ def test_interrupted_restore_blocks_a_new_one(cli: RestoreCli) -> None:
         assert "--destroy" in rehearsed.stderr, "only the latest restore can be resumed"
 
 
+def test_restore_of_another_cluster_is_neither_resumed_nor_destroyed(cli: RestoreCli) -> None:
+    plan = cli.plan("--to", "new-cluster")
+    assert plan["cluster"]
+    other = journal.create_journal("new-cluster", "20260301t040000z-abc123", {**plan, "cluster": "another"})
+    other.write(step="server k3s-mgr", status=journal.STARTED)
+    try:
+        assert (
+            "no restore to new-cluster was interrupted" in cli.run("--to", "new-cluster", "--resume", expect=16).stderr
+        )
+        assert "no restore to new-cluster was started" in cli.run("--to", "new-cluster", "--destroy", expect=16).stderr
+    finally:
+        other.path.unlink()
+
+
 def test_destroy_refuses_existing_hosts_and_keeps_the_restore_resumable(cli: RestoreCli) -> None:
     with interrupted_restore(cli, "hosts"):
         assert "are your own" in cli.run("--to", "hosts", "--destroy", expect=16).stderr

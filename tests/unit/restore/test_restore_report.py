@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from datetime import timedelta
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.html import GAP_WIDTH, TimeAxis
+from drkit.monitor.status_facts import read_latest_restores
 from drkit.restore.engine import journal, report_output, restore_report
 from drkit.restore.engine.executor import ConcurrencyGroup
 from drkit.restore.engine.restore_report import AttemptReport, DurationSample
@@ -121,6 +123,16 @@ def test_uninterrupted_restore_takes_as_long_as_its_critical_path() -> None:
     assert result.critical.seconds == pytest.approx(result.seconds)
     assert result.critical.steps[0] == "network"
     assert result.critical.steps[-1] == "dns"
+
+
+def test_status_ignores_the_report_of_another_cluster(tmp_path: Path) -> None:
+    report = _resumed()
+    (tmp_path / "spare").mkdir()
+    (tmp_path / "spare/1.json").write_text(
+        json.dumps(replace(report, plan=replace(report.plan, cluster="a")).as_json())
+    )
+    assert len(read_latest_restores(tmp_path, "a")) == 1
+    assert not read_latest_restores(tmp_path, "b")
 
 
 def test_json_has_the_keys_that_scripts_use() -> None:
