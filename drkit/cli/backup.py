@@ -204,7 +204,7 @@ def _print_outcome(
     for volume in point.volumes:
         print(f"not backed up: volume {printable(format_volume(volume))}")
     states = [
-        "sealed" if sealed else "stored, to be sealed by the last pod",
+        "sealed with a signature" if sealed else "stored, to be sealed by the last pod",
         *(() if outcome.complete else ("INCOMPLETE",)),
     ]
     if outcome.complete:

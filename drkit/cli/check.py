@@ -83,3 +83,6 @@ def _print_results(results: list[CheckResult], *, brief: bool) -> None:
             print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
                 print_lines([indent_lines(f"hint: {mask(result.hint)}", _INDENT)])
+    if brief:
+        failed = sum(not result.ok for result in results)
+        print(f"checks that failed: {failed}" if failed else "no check failed")

@@ -42,7 +42,8 @@ def connect() -> DockerClient:
         from docker.errors import DockerException  # noqa: PLC0415 - see above
     except ModuleNotFoundError as error:
         raise PreflightFailed(
-            "the lab needs the Python package docker", "install it: pip install 'drkit[lab]'"
+            "the lab needs Docker and drkit's extra `lab`, which is not installed",
+            "use .venv/bin/drkit in drkit's clone; to install both there, run: make setup && sudo tools/engine",
         ) from error
     if platform.system() != "Linux":
         raise PreflightFailed(
@@ -74,7 +75,9 @@ def _connection_error(error: Exception) -> PreflightFailed:
             f"cannot connect to the Docker engine at {host}: {text}", "start it, or unset DOCKER_HOST"
         )
     if shutil.which("dockerd", path="/usr/bin:/usr/sbin:/usr/local/bin:/usr/local/sbin") is None:
-        return PreflightFailed("Docker is not installed", "install it (Debian: apt-get install docker.io debootstrap)")
+        return PreflightFailed(
+            "Docker is not installed", "to install and start it on Debian, run in drkit's clone: sudo tools/engine"
+        )
     has_systemd = Path("/run/systemd/system").is_dir()
     start = "sudo systemctl start docker" if has_systemd else "sudo sh -c 'dockerd >/var/log/dockerd.log 2>&1 &'"
     return PreflightFailed(f"cannot connect to the Docker engine: {text}", f"start it: {start}")

@@ -153,7 +153,8 @@ def _check_scratch_server(config: Config) -> CheckNote:
 def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
     """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
     if not config.drills.allow:
-        return [CheckSpec("drills", lambda: CheckNote("no scenario is allowed (drills: allow)", skipped=True))]
+        reason = "the lab allows every scenario" if config.drills.in_lab else "no scenario is allowed (drills: allow)"
+        return [CheckSpec("drills", lambda: CheckNote(reason, skipped=True))]
     code = PreflightFailed.exit_code
     return [
         CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),

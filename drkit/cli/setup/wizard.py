@@ -235,7 +235,7 @@ def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dic
     print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
     print_lines([f"written: {request.to}"])
     if credentials:
-        print("copy the passphrases to a safe place: without them no backup can be opened")
+        print("copy each *.passphrase file to a safe place: no backup opens without it")
     option = "" if request.to == Path("drkit.yaml") else f" --config {printable(shlex.quote(str(request.to)))}"
     keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
     if keys in credentials:
