@@ -308,6 +308,9 @@ def test_restore(
         reader.configure(cluster_section(lab, token={"env": "HCLOUD_TOKEN"}), page.settings[0])
         reader.run("drkit backup")
         _destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
-        assert "Kubernetes objects and row counts match the backup" in reader.run_example(page)
+        output = reader.run_example(page)
+        assert "docfast: row counts of the restored tables match the backup" in output
+        # k3s reverts the workload's patch of CoreDNS, which the example does not declare.
+        assert set(re.findall(r"(\S+) differs from the backup", output)) <= {"kube-system/coredns"}
         until(old.serves_all_documents, _SECONDS, 1)
     lab_user.run("down", name=name)
