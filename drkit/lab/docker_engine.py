@@ -42,7 +42,7 @@ def connect() -> DockerClient:
         from docker.errors import DockerException  # noqa: PLC0415 - see above
     except ModuleNotFoundError as error:
         raise PreflightFailed(
-            "the lab needs Docker and drkit's extra `lab`, which is not installed",
+            "the lab needs the Python package docker, and a Docker engine",
             "use .venv/bin/drkit in drkit's clone; to install both there, run: make setup && sudo tools/engine",
         ) from error
     if platform.system() != "Linux":
