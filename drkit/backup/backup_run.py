@@ -302,7 +302,7 @@ class BackupRun:
     def _report_shared_errors(self, *, raised: DrkitError | None = None) -> None:
         for writer in self._writers.values():
             if (error := writer.error_to_report) and error is not raised:
-                self._reporter.warn(f"{error.message} ({error.hint})" if error.hint else error.message)
+                self._reporter.warn(error.message_with_hint)
 
     def _raise_nothing_stored(self, entries: Sequence[SourceEntry]) -> None:
         """Raise the vault's error if no vault was usable, and ``BackupFailed`` otherwise."""

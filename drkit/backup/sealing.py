@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import wait
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -230,13 +230,9 @@ def seal_vaults(vaults: Iterable[str], seal_vault: Callable[[str], None], report
     """
     vault_names = sorted(vaults)
     unsealed: dict[str, DrkitError] = {}
-    with ThreadPoolExecutor(max(1, len(vault_names)), "seal") as pool:
-        try:
-            futures = {name: pool.submit(seal_vault, name) for name in vault_names}
-            wait(futures.values())
-        except KeyboardInterrupt:
-            process.stop_all()  # the pool waits for running calls
-            raise
+    with process.thread_pool(max(1, len(vault_names)), "seal") as pool:
+        futures = {name: pool.submit(seal_vault, name) for name in vault_names}
+        wait(futures.values())
     for name, future in futures.items():
         try:
             future.result()

@@ -172,11 +172,10 @@ class VaultWriter:
     def report_failure(self, source: Source, error: DrkitError, started: str) -> SourceEntry:
         """Warn the user of a failed source and return its descriptor entry."""
         self.transient = self.transient and error.transient
-        hint = f" ({error.hint})" if error.hint else ""
         if error is self.vault_error or not started:
             self.error_to_report = error
         elif not process.is_stopping():
-            self._reporter.warn(f"{self._label(source)}: {error.message}{hint}")
+            self._reporter.warn(f"{self._label(source)}: {error.message_with_hint}")
         return SourceEntry(
             name=source.name,
             kind=source.kind,

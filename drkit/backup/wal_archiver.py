@@ -443,9 +443,7 @@ def _archive_loop(archive: WalArchive, stream: WalStream) -> NoReturn:
             except WrongKey:
                 raise  # a new process reads the rotated passphrase
             except Exception as error:  # noqa: BLE001 - one server must not be able to stop the other streams
-                message = repr(error)
-                if isinstance(error, DrkitError):
-                    message = f"{error.message} ({error.hint})" if error.hint else error.message
+                message = error.message_with_hint if isinstance(error, DrkitError) else repr(error)
             if message and message != last_error:
                 archive.reporter.warn(f"WAL archiving failed: {message}")
             elif last_error and not message:

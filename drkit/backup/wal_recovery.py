@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import platform
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -134,7 +133,7 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
             if needed := {name for name in names if files[name] is record}:
                 _unpack_segments(archive, record, needed, segments, mark.segment_bytes)
 
-        with _download_threads(_PARALLEL_DOWNLOADS) as pool:
+        with process.thread_pool(_PARALLEL_DOWNLOADS, "download") as pool:
             list(pool.map(fetch, reversed(records)))
 
     def fetch_base_backups() -> None:
@@ -143,23 +142,13 @@ def _download(archive: WalArchive, window: RecoveryWindow, mark: WalMark, direct
             with archive.open(record) as reader:
                 unpack_base_backup(reader, directory / name)
 
-    with _download_threads(1) as background:
+    with process.thread_pool(1, "download") as background:
         base_backups = background.submit(fetch_base_backups)
         try:
             fetch_segments(window.records)
         except NoSuchPoint:  # the archiver has merged its batches in the meantime
             fetch_segments(archive.read().streams.get(window.record.stream, []))
         base_backups.result()
-
-
-@contextmanager
-def _download_threads(count: int) -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(count) as pool:
-        try:
-            yield pool
-        except KeyboardInterrupt:
-            process.stop_all()  # the pool waits for running downloads
-            raise
 
 
 def _unpack_segments(

@@ -134,7 +134,7 @@ def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, 
         try:
             mark, base = back_up_stream(archive, stream)
         except DrkitError as error:
-            progress.warn(f"continuous archiving failed: {error.message}" + (f" ({error.hint})" if error.hint else ""))
+            progress.warn(f"continuous archiving failed: {error.message_with_hint}")
             results[stream.name] = {"error": error.message}
         else:
             progress.note(f"{stream.name}: recoverable up to {format_timestamp(mark.time)}")

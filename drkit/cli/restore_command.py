@@ -170,7 +170,7 @@ class RestoreCommand:
             with TargetMachines(plan, self._setup.config) as machines:
                 resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
         except ConfigurationError as error:
-            return f"{error.message} ({error.hint})" if error.hint else error.message
+            return error.message_with_hint
         return ""
 
     def execute(self, request: RestoreRequest, *, resume: bool) -> None:

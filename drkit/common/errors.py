@@ -47,6 +47,11 @@ class DrkitError(Exception):
         if transient:
             self.transient = True
 
+    @property
+    def message_with_hint(self) -> str:
+        """The message, followed by any hint in parentheses."""
+        return f"{self.message} ({self.hint})" if self.hint else self.message
+
 
 class UsageError(DrkitError):
     """The command line is invalid."""

@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -31,7 +31,7 @@ from drkit.common.redaction import mask, mask_credentials
 from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 
 DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
@@ -211,6 +211,17 @@ def stop_all() -> None:
         if child.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
+
+
+@contextmanager
+def thread_pool(workers: int, name: str) -> Iterator[ThreadPoolExecutor]:
+    """Yield a pool whose tasks run programs. An interrupt in the block stops them, because the pool waits for them."""
+    with ThreadPoolExecutor(workers, name) as pool:
+        try:
+            yield pool
+        except KeyboardInterrupt:
+            stop_all()
+            raise
 
 
 def is_stopping() -> bool:

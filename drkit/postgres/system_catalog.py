@@ -216,6 +216,12 @@ def list_tables(session: SqlSession) -> list[CatalogTable]:
     return [CatalogTable(*row) for row in session.execute(_TABLES)]
 
 
+def server_major(session: SqlSession) -> int:
+    """Return the server's major version."""
+    ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
+    return int(major)
+
+
 def count_free_connections(session: SqlSession) -> int:
     """Return how many more sessions the limits of the server, the database and the role allow."""
     ((free,),) = session.execute(

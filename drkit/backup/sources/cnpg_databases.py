@@ -15,7 +15,7 @@ from drkit.common import process
 from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
-from drkit.postgres import roles
+from drkit.postgres import roles, system_catalog
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import StatementFailed
 
@@ -254,8 +254,7 @@ def _query_databases(kube: KubeClient, cluster: PostgresCluster) -> dict[str, bo
 def query_major_version(kube: KubeClient, cluster: PostgresCluster) -> int:
     """Return the major version of a cluster's primary, or raise ``SourceFailed``."""
     with _primary_session(kube, cluster) as session:
-        ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
-        return int(major)
+        return system_catalog.server_major(session)
 
 
 @contextmanager

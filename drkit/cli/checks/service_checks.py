@@ -66,7 +66,7 @@ def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) ->
     for major in majors:
         if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
             continue
-        image = config.postgresql.scratch_image.replace("{major}", str(major))
+        image = config.postgresql.scratch_image_for(major)
         if not (container.engine_version() and container.has_image(image)):
             return CheckNote(
                 f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",

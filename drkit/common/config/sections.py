@@ -478,6 +478,9 @@ class PostgresqlConfig(Model):
     scratch_image: str = Field(default="postgres:{major}", pattern=r"^[A-Za-z0-9]\S*$")
     """The image for scratch servers if PostgreSQL is not installed. ``{major}`` is replaced by the version."""
 
+    def scratch_image_for(self, major: int) -> str:
+        return self.scratch_image.replace("{major}", str(major))
+
 
 class ShrinkageSettings(Model):
     """Exceptions from the check for lost content."""

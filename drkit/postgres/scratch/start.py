@@ -174,7 +174,7 @@ def start_scratch_server(
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
                 ) from error
-    image = config.scratch_image.replace("{major}", str(major))
+    image = config.scratch_image_for(major)
     return container.start_container_server(major, image, parent, reporter, seed, settings=settings)
 
 

@@ -47,7 +47,6 @@ from drkit.restore.databases.target_database import (
     maintenance_session,
     require_empty,
     retry_on_failover,
-    server_major,
     wait_for_replicas,
 )
 
@@ -396,7 +395,7 @@ class _DatabaseLoad:
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
         source, origin = self.database.source, self.origin
         self.origin = replace(origin, opened=None)  # a prefetched archive can be read only once
-        program = server.pg_restore(max(server_major(session), client_major(source.details)))
+        program = server.pg_restore(max(system_catalog.server_major(session), client_major(source.details)))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task, origin.opened) as dump:
             yield DumpLoad(dump, program, session, source.details)
 

@@ -17,7 +17,8 @@ from drkit.postgres.dump_format import TABLE_DATA, list_items
 from drkit.postgres.programs import client_major
 from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
-from drkit.restore.databases.target_database import current_server, database_session, fetch_one, server_major
+from drkit.postgres.system_catalog import server_major
+from drkit.restore.databases.target_database import current_server, database_session, fetch_one
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

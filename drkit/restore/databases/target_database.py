@@ -109,7 +109,7 @@ def _require_create(session: SqlSession, server: DatabaseServer) -> None:
 
 
 def _check_versions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
-    major = server_major(session)
+    major = system_catalog.server_major(session)
     if major < database.major:
         raise PreflightFailed(
             f"{server.display_name} is PostgreSQL {major}, the dump is from {database.major}",
@@ -159,11 +159,6 @@ def _check_encoding(session: SqlSession, server: DatabaseServer, database: Targe
             f"{server.display_name} has the encoding {actual}, the dump is in {expected}",
             f"create the database with encoding {expected} or UTF8, or drop it and let the restore create it",
         )
-
-
-def server_major(session: SqlSession) -> int:
-    """Return the server's major version."""
-    return int(fetch_one(session, "select current_setting('server_version_num')::int / 10000")[0])
 
 
 def fetch_one(session: SqlSession, query: str) -> Row:

@@ -24,7 +24,7 @@ from drkit.points.archive_reader import open_checked, open_stored_dump
 from drkit.postgres import programs, system_catalog
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.sql_session import quote_identifier
-from drkit.restore.databases import target_database
+from drkit.postgres.system_catalog import server_major
 from drkit.restore.databases.staging_database import database_exists
 from drkit.restore.databases.target_database import database_session, maintenance_session
 from drkit.restore.nodes import install_k3s
@@ -232,7 +232,7 @@ def _has_kine_table(server: NetworkDatabase) -> bool:
 
 def _load(server: NetworkDatabase, archive: DatastoreArchive) -> None:
     with database_session(server) as session:
-        major = max(programs.client_major(archive.source.details), target_database.server_major(session))
+        major = max(programs.client_major(archive.source.details), server_major(session))
     with open_stored_dump(archive.vault, archive.source, Path(gettempdir()), None) as dump:
         # The table must belong to the role that k3s connects as, regardless of its original owner.
         options = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
