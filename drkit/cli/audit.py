@@ -187,7 +187,5 @@ def _reconcile_patches(config: Config, *, plan: bool) -> Sequence[PatchResult]:
 
 def _print_patch_results(results: Sequence[PatchResult]) -> None:
     from drkit.cluster.declared_patches import format_patch_results
-    from drkit.common.redaction import mask
 
-    for line in format_patch_results(results):
-        print(mask(line))
+    print_lines(format_patch_results(results))

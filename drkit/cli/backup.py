@@ -16,6 +16,7 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_line,
     print_lines,
     print_table,
     read_own_config,
@@ -71,10 +72,18 @@ def backup(
     if final:
         consequence = "--final disconnects all clients of the databases and leaves the databases read-only"
         require_cluster_name(config.cluster.name, confirmation=confirm, consequence=consequence)
-    _back_up(what, config, as_json=as_json, final=final)
+    back_up(config, what, as_json=as_json, final=final)
 
 
-def _back_up(scope: BackupScope | None, config: Config, *, as_json: bool, final: bool) -> None:
+def back_up(
+    config: Config,
+    scope: BackupScope | None = None,
+    *,
+    as_json: bool = False,
+    final: bool = False,
+    suggest_verify: bool = True,
+) -> None:
+    """Take a backup and print its result. Exit with 3 if it is incomplete."""
     with reporter() as progress, _read_only(config, progress) if final else nullcontext():
         outcome = (
             _seal_job_archives(config, progress)
@@ -89,10 +98,16 @@ def _back_up(scope: BackupScope | None, config: Config, *, as_json: bool, final:
         if as_json:
             show_json({"id": None, "complete": True, "incomplete_in": [], "unsealed": {}, "point": None})
         else:
-            print(f"nothing to back up: cluster {config.cluster.name} has no databases")
+            print_line(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
     cache_names(config, {outcome.descriptor.id: [source.name for source in outcome.descriptor.sources]}, add=True)
-    _print_outcome(outcome, wal_results, as_json=as_json, sealed=config.sealing != "later")
+    sealed = config.sealing != "later"
+    _print_outcome(outcome, wal_results, as_json=as_json, sealed=sealed)
+    if sealed and not as_json:
+        if not outcome.complete:
+            print_line("next: find the cause: drkit check")
+        elif suggest_verify:
+            print_line("next: test a restore: drkit verify --deep")
     if failed:
         raise typer.Exit(3)
 
@@ -115,7 +130,7 @@ def _reopen(config: Config, *, as_json: bool) -> None:
     if as_json:
         show_json({"reopened": names})
     else:
-        print(printable(f"writable again: {', '.join(names)}") if names else "no database was made read-only")
+        print_line(printable(f"writable again: {', '.join(names)}") if names else "no database was made read-only")
 
 
 def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, Any]]:
@@ -202,18 +217,16 @@ def _print_outcome(
         return
     _print_sources(point)
     for volume in point.volumes:
-        print(f"not backed up: volume {printable(format_volume(volume))}")
+        print_line(f"not backed up: volume {printable(format_volume(volume))}")
     states = [
         "sealed with a signature" if sealed else "stored, to be sealed by the last pod",
         *(() if outcome.complete else ("INCOMPLETE",)),
     ]
     if outcome.complete:
         states += [f"incomplete in vault {name}" for name in outcome.incomplete_in]
-    print(f"recovery point {point.id}: {', '.join(states)}")
+    print_line(f"recovery point {point.id}: {', '.join(states)}")
     for notice in outcome.shrinkage:
-        print(f"warning: {notice.message}\nhint: {notice.hint}")
-    if sealed:
-        print("next: drkit verify --deep tests a restore" if outcome.complete else "next: drkit check finds the cause")
+        print_line(f"warning: {notice.message}\nhint: {notice.hint}")
 
 
 def _print_sources(point: Descriptor) -> None:
@@ -234,4 +247,4 @@ def _print_sources(point: Descriptor) -> None:
     complete = {source.name: source.size for source in point.sources if source.ok}
     count = f"{len(complete)} of {len({source.name for source in point.sources})} sources"
     added = sum(source.added for source in point.sources if source.stored)
-    print(f"backed up {count}: {format_size(sum(complete.values()))}, {format_size(added)} new in the vaults")
+    print_line(f"backed up {count}: {format_size(sum(complete.values()))}, {format_size(added)} new in the vaults")

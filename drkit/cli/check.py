@@ -13,6 +13,7 @@ from drkit.cli.common import (
     handle_errors,
     indent_lines,
     is_verbose,
+    print_line,
     print_lines,
     read_own_config,
     show_json,
@@ -76,13 +77,13 @@ def check(
 def _print_results(results: list[CheckResult], *, brief: bool) -> None:
     passed = [result for result in results if brief and result.status == "ok" and not result.hint]
     if passed:
-        print(f"{'ok':<{_INDENT}}{len(passed)} of {len(results)} checks; --verbose lists them")
+        print_line(f"{'ok':<{_INDENT}}{len(passed)} of {len(results)} checks; --verbose lists them")
     for result in results:
         if result not in passed:
-            print(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
+            print_line(f"{_STATUS_LABELS[result.status]:<{_INDENT}}{printable(result.name)}")
             print_lines([indent_lines(mask(result.message), _INDENT)])
             if result.hint:
                 print_lines([indent_lines(f"hint: {mask(result.hint)}", _INDENT)])
     if brief:
         failed = sum(not result.ok for result in results)
-        print(f"checks that failed: {failed}" if failed else "no check failed")
+        print_line(f"checks that failed: {failed}" if failed else "no check failed")

@@ -18,12 +18,15 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 import typer
 
 from drkit.cli.completion import cache_names
-from drkit.common.errors import EXIT_CODES, DrkitError, Interrupted, PreflightFailed, UsageError
+from drkit.common.config_option import add_config_option, suggesting_config
+from drkit.common.errors import EXIT_CODES, NOT_SAFE, DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import fit_table, printable, printable_lines, wrap_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from typer._click import Command
 
     from drkit.backup.wal_maintenance import ContinuousStatus
     from drkit.common.config.model import Config
@@ -40,9 +43,27 @@ R = TypeVar("R")
 VERBOSE_VARIABLE, DEBUG_VARIABLE = "DRKIT_VERBOSE", "DRKIT_DEBUG"
 """Set to 1 by ``--verbose`` and ``--debug``."""
 
+
+def repeat_config_in_hints(ctx: typer.Context, value: Path | None) -> Path | None:
+    """Have the commands that drkit suggests name this configuration file. This is the callback of ``--config``."""
+    if value is not None:
+        ctx.with_resource(suggesting_config(value, dict(_list_commands("drkit", ctx.find_root().command))))
+    return value
+
+
+def _list_commands(name: str, command: Command) -> Iterator[tuple[str, bool]]:
+    yield name, any("--config" in parameter.opts for parameter in command.params)
+    for word, subcommand in getattr(command, "commands", {}).items():
+        yield from _list_commands(f"{name} {word}", subcommand)
+
+
 ConfigOption = Annotated[
     Path | None,
-    typer.Option("--config", help="Configuration file. Default: drkit.yaml in ./, ~/.config/drkit or /etc/drkit."),
+    typer.Option(
+        "--config",
+        callback=repeat_config_in_hints,
+        help="Configuration file. Default: drkit.yaml in ./, ~/.config/drkit or /etc/drkit.",
+    ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON. Progress stays on stderr.")]
 
@@ -210,7 +231,7 @@ def _diagnostic_log() -> Iterator[None]:
         try:
             yield
         except typer.Exit as end:
-            if end.exit_code not in {0, UsageError.exit_code}:
+            if end.exit_code not in {0, UsageError.exit_code, NOT_SAFE}:
                 progress.save_log(f"drkit {' '.join(sys.argv[1:])}: exit code {end.exit_code}")
             raise
 
@@ -287,7 +308,7 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
     progress.buffer_message(f"{prefix}{message}")
     print_notice(f"{prefix}{message}")
     if hint:
-        print_notice(f"hint: {hint}")
+        print_notice(f"hint: {add_config_option(hint)}")
 
 
 def show_json(document: dict[str, Any]) -> None:
@@ -310,15 +331,20 @@ def write_report(path: Path, text: str) -> None:
 def print_table(headings: list[str], rows: list[list[str]]) -> None:
     """Print a plain table to stdout, with secrets masked."""
     masked = [[mask(cell) for cell in row] for row in rows]
-    print("\n".join(fit_table(headings, masked, _output_width())))
+    print("\n".join(fit_table(headings, masked, output_width())))
 
 
 def print_lines(lines: Iterable[str]) -> None:
     """Print lines to stdout with secrets masked. On a terminal, wrap them at spaces unless details were requested."""
     # Details include wide tables and commands to copy.
-    width = sys.maxsize if is_verbose() else _output_width()
-    for line in printable_lines(mask("\n".join(lines))).splitlines():
+    width = sys.maxsize if is_verbose() else output_width()
+    for line in printable_lines(add_config_option(mask("\n".join(lines)))).splitlines():
         print(wrap_text(line, width))
+
+
+def print_line(line: str) -> None:
+    """Print one line as ``print_lines`` does. Only output for programs uses a plain ``print``."""
+    print_lines([line])
 
 
 def print_notice(text: str) -> None:
@@ -331,7 +357,7 @@ def print_notice(text: str) -> None:
     print(wrap_text(printable_lines(mask(text)), width), file=sys.stderr)
 
 
-def _output_width() -> int:
+def output_width() -> int:
     """Return $COLUMNS or the terminal's width. A pipe has no limit, so that grep sees complete lines."""
     return shutil.get_terminal_size((sys.maxsize, 0)).columns
 

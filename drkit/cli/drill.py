@@ -14,6 +14,7 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_line,
     print_lines,
     print_table,
     read_own_config,
@@ -91,7 +92,7 @@ def list_scenarios(
     print_table(["NAME", "LAST VERDICT", "TITLE"], rows)
     for entry, _ in scenarios:
         if entry.replaces:
-            print(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
+            print_line(f"{entry.name}: {printable(str(entry.file))} overrides the built-in scenario")
 
 
 def _find_optional_config(explicit: Path | None) -> Path | None:
@@ -137,7 +138,9 @@ def run(
     ] = None,
     suite: Annotated[str, typer.Option("--suite", help="Run all scenarios of this suite in sequence.")] = "",
     repeat: Annotated[int, typer.Option("--repeat", min=1, help="Number of runs per scenario.")] = 1,
-    plan: Annotated[bool, typer.Option("--plan", help="Show the plan without running it.")] = False,
+    plan: Annotated[
+        bool, typer.Option("--plan", help="Only show the plan. Exit with 16 if it would be refused.")
+    ] = False,
     force: Annotated[
         list[str] | None,
         typer.Option("--force", metavar="NAME", help="Override this safety check, or all of them with 'all'."),
@@ -160,9 +163,9 @@ def run(
     path = find_config(config_file)
     scenarios = load_suite(suite, path) if suite else load_scenarios(find_scenario(name, path) for name in names or ())
     check_forceable(force or ())  # a usage error comes before an error in the configuration
-    read_own_config(path)  # verdicts are recorded under the name
+    config, _ = read_own_config(path)  # verdicts are recorded under the name
     with reporter() as progress:
-        runner = SuiteRunner(path, progress, predictor=_predict, forced=force or ())
+        runner = SuiteRunner(config, path, progress, predictor=_predict, forced=force or ())
         if plan:
             _show_plans(*runner.plan(scenarios), as_json=as_json)
             return
@@ -184,20 +187,21 @@ def undo(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     Covers the nodes, the provider and the Kubernetes API. Safe to run again.
     """
-    from drkit.common.config.loader import find_config
+    from drkit.common.config.loader import find_config, load_config
     from drkit.drill.run_suite import SuiteRunner
 
+    path = find_config(config_file)
     with reporter() as progress:
-        result = SuiteRunner(find_config(config_file), progress, predictor=_predict).undo()
+        result = SuiteRunner(load_config(path), path, progress, predictor=_predict).undo()
     if as_json:
         show_json({"reverted": result.done, "failed": result.failed})
     else:
         for line in result.done:
-            print(printable(line))
+            print_line(printable(line))
         if not result.done and not result.failed:
-            print("nothing to revert")
+            print_line("nothing to revert")
         for line in result.failed:
-            print(f"NOT reverted: {printable(line)}")
+            print_line(f"NOT reverted: {printable(line)}")
     if result.failed:
         raise typer.Exit(3)
 
@@ -261,8 +265,7 @@ def _report_trend(scenario: str, *, as_json: bool) -> None:
     if as_json:
         show_json({**trend.as_json(), "unreadable": unreadable})
         return
-    for line in [*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable)]:
-        print(line)
+    print_lines([*render_trend(trend), *(f"skipped: {problem}" for problem in unreadable)])
 
 
 def _print_verdict(verdict: Verdict, page: Path) -> None:
@@ -273,14 +276,22 @@ def _print_verdict(verdict: Verdict, page: Path) -> None:
 
 
 def _show_plans(plans: Sequence[DrillPreview], skipped: Sequence[SkippedScenario], *, as_json: bool) -> None:
+    """Print the plans. Exit with 16 if a drill would be refused, or if none applies to the cluster."""
+    from drkit.common.errors import PreflightFailed
+
+    refused = ", ".join(preview.plan.drill.scenario for preview in plans if preview.is_refused)
+    problem = f"{refused} would be refused" if refused else ""
+    if not plans:
+        problem = "no scenario can be run"
     if as_json:
         show_json({"plans": [plan.as_json() for plan in plans], "not_run": [asdict(entry) for entry in skipped]})
-        return
-    for plan in plans:
-        for line in plan.text():
-            print(printable(line))
-    for entry in skipped:
-        print(printable(f"{entry.scenario}: cannot be run: {entry.reason}"))
+    else:
+        verdict = [f"NOT READY: {problem}"] if problem else []
+        reasons = [f"{entry.scenario}: cannot be run: {entry.reason}" for entry in skipped]
+        sections = filter(None, (verdict, *(plan.text() for plan in plans), reasons, verdict))
+        print_line("\n\n".join("\n".join(map(printable, section)) for section in sections))
+    if problem:
+        raise typer.Exit(PreflightFailed.exit_code)
 
 
 def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
@@ -295,5 +306,4 @@ def _show_runs(result: SuiteRun, *, as_json: bool) -> None:
         _print_verdict(verdict, reports.page)
         print()
     if len(result.verdicts) != 1 or result.total.not_run:
-        for line in [*verdict_text.render_suite(result.total), *(f"report: {path}" for path in result.reports)]:
-            print(line)
+        print_lines([*verdict_text.render_suite(result.total), *(f"report: {path}" for path in result.reports)])

@@ -8,9 +8,10 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, show_json
+from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, repeat_config_in_hints, show_json
 from drkit.common.errors import UsageError
 
+_TO_HELP = "Configuration file to write."
 _DATABASE_HELP = "Back up one PostgreSQL database and no cluster. The connection string is read from $DATABASE_URL."
 _KUBECONFIG_HELP = "Default: $KUBECONFIG, ~/.kube/config, /etc/rancher/k3s/k3s.yaml."
 _STORAGE_BOX_HELP = (
@@ -26,12 +27,14 @@ def add_to(app: typer.Typer) -> None:
 
 @handle_errors
 def init(
-    to: Annotated[Path, typer.Option("--to", "--config", help="Configuration file to write.")] = Path("drkit.yaml"),
+    to: Annotated[Path, typer.Option("--to", "--config", callback=repeat_config_in_hints, help=_TO_HELP)] = Path(
+        "drkit.yaml"
+    ),
     name: Annotated[str, typer.Option(help="Name in recovery points. Default: k3s, or the database's.")] = "",
     database: Annotated[str, typer.Option(metavar="NAME", help=_DATABASE_HELP)] = "",
     kubeconfig: Annotated[Path | None, typer.Option(help=_KUBECONFIG_HELP)] = None,
     ssh_user: Annotated[str, typer.Option(help="SSH user for the nodes.")] = "root",
-    ssh_key: Annotated[Path | None, typer.Option(help="Private key. Default: ssh-agent and ~/.ssh.")] = None,
+    ssh_key: Annotated[Path | None, typer.Option(help="Private key. Default: the one in ~/.ssh that works.")] = None,
     ssh_known_hosts: Annotated[Path | None, typer.Option(help="Default: ~/.ssh/known_hosts.")] = None,
     ssh_port: Annotated[int | None, typer.Option(min=1, max=65535, help="SSH port of the nodes.")] = None,
     vault: Annotated[str, typer.Option(metavar="URL", help="Where to store backups: ssh://… or a directory.")] = "",

@@ -12,6 +12,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    print_line,
     print_lines,
     read_own_config,
     reporter,
@@ -72,7 +73,7 @@ def export(
     config, file = read_own_config(config_file)
     if to is None and paper_copy is None:
         to = export_bundle.default_bundle_path(config)
-    result = export_bundle.export_escrow(file, to, paper_copy, SystemClock().now())
+    result = export_bundle.export_escrow(config, file, to, paper_copy, SystemClock().now())
     if as_json:
         show_json(result.as_json())
     else:
@@ -129,7 +130,7 @@ def check(
             }
         )
         return
-    print(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
+    print_line(f"decrypted the bundle created at {printable(str(contents.manifest.get('created')))}")
     for result in results:
         point = f" ({result.point})" if result.point else ""
         print_lines([printable(f"vault {result.vault}: {result.message}{point}")])
@@ -157,8 +158,8 @@ def _report_escrow_status(status: EscrowComparison, bundle: Path | None, *, as_j
         assert status.last is not None  # noqa: S101 - implied by ok
         show_json({"ok": True, "created": status.last.created, "file": status.last.file, "sha256": status.last.sha256})
         return
-    print(f"escrow: {printable(status.message)}")
-    print("decryption was not tested; run: drkit keys check --identity FILE")
+    print_line(f"escrow: {printable(status.message)}")
+    print_line("decryption was not tested; run: drkit keys check --identity FILE")
 
 
 @handle_errors
@@ -194,9 +195,9 @@ def open_(
         )
         return
     for command in commands:
-        print(f"check that you trust what the bundle runs: {printable(command)}")
-    print(f"written, unencrypted: {printable(str(into))}")
-    print(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
+        print_line(f"check that you trust what the bundle runs: {printable(command)}")
+    print_line(f"written, unencrypted: {printable(str(into))}")
+    print_line(f"next: read {printable(str(into / README))}, then run in that directory: drkit points")
 
 
 def rotate() -> None:
@@ -225,8 +226,8 @@ def rotate_passphrase(
     if as_json:
         show_json({"changed": changed})
         return
-    print(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
-    print("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
+    print_line(f"the new passphrase opens: {', '.join(changed) or 'no vault, there is no repository yet'}")
+    print_line("copy it to every other machine that uses these vaults, then export a new bundle: drkit keys export")
 
 
 @handle_errors
@@ -256,7 +257,7 @@ def delegate(
     if as_json:
         show_json({"written": str(to), "issuer": signer.public})
         return
-    print(f"written: {printable(str(to))}; valid wherever {signer.public} is trusted")
+    print_line(f"written: {printable(str(to))}; valid wherever {signer.public} is trusted")
 
 
 @handle_errors
@@ -272,5 +273,7 @@ def rotate_signing_key(config_file: ConfigOption = None, as_json: JsonOption = F
     if as_json:
         show_json({"old": rotation.old, "new": rotation.new})
         return
-    print(f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones")
-    print("add the new key to trusted_keys on every other machine, then export a new bundle: drkit keys export")
+    print_line(
+        f"recovery points are signed with {rotation.new} from now on; {rotation.old} stays trusted for older ones"
+    )
+    print_line("add the new key to trusted_keys on every other machine, then export a new bundle: drkit keys export")

@@ -9,7 +9,16 @@ from typing import Annotated, Any
 
 import typer
 
-from drkit.cli.common import JsonOption, exit_codes_help, handle_errors, print_lines, print_table, reporter, show_json
+from drkit.cli.common import (
+    JsonOption,
+    exit_codes_help,
+    handle_errors,
+    print_line,
+    print_lines,
+    print_table,
+    reporter,
+    show_json,
+)
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit.lab.topology import MAX_AGENTS, MAX_GIB, MAX_SERVERS, LabDatastore, LabSpec
@@ -122,7 +131,7 @@ def down(name: NameOption = "lab", as_json: JsonOption = False) -> None:
     if as_json:
         show_json({"name": spec.name, "removed": removed})
     else:
-        print(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
+        print_line(f"lab {spec.name}: {'removed' if removed else 'nothing to remove'}")
         if not removed and (others := containers.list_labs(client)):
             print_lines([f"existing labs: {', '.join(others)}", f"to remove one: drkit lab down --name {others[0]}"])
 
@@ -161,7 +170,7 @@ def balancer(
     if as_json:
         show_json({"name": name, "interval": interval, "timeout": timeout, "retries": retries})
     else:
-        print(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
+        print_line(f"lab {name}: targets are checked every {interval} s, timeout {timeout} s, {retries} retries")
 
 
 class RehearsalDrill(StrEnum):
@@ -218,19 +227,21 @@ def _print_rehearsal(document: dict[str, Any]) -> None:
     verdict = describe_match(document["compared"])
     if differing := document["differing_objects"]:
         verdict = f"Kubernetes objects that differ from the backup: {differing}, see the report"
-    print(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")
+    print_line(f"restored {document['point']} in {document['rto_seconds']:.0f} s, mode {document['mode']}; {verdict}")
     for host, site in document["sites"].items():
-        print(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
+        print_line(f"http://{host}/health answers {site['health']}, {site['present']} of {site['documents']} documents")
     if writes := document.get("writes"):
-        print("writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items()))
-    print(f"report         {document['report']}")
+        print_line(
+            "writes         " + ", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in writes.items())
+        )
+    print_line(f"report         {document['report']}")
 
 
 def _print_status(document: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         show_json(document)
         return
-    print(f"lab {document['name']}: {document['state']}, network {document['network']}")
+    print_line(f"lab {document['name']}: {document['state']}, network {document['network']}")
     rows = [
         [node["name"], node["role"], node["address"], "Ready" if node["ready"] else f"{node['state']}, not Ready"]
         for node in document["nodes"]

@@ -15,6 +15,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    print_line,
     print_table,
     reporter,
     require_cluster_name,
@@ -86,13 +87,13 @@ def _show_catalog(config_file: Path | None, *, as_json: bool) -> None:
     elif catalog.points:
         _print_list(catalog)
     elif catalog.problems:
-        print(f"no trusted recovery point; {len(catalog.problems)} untrusted or unreadable")
+        print_line(f"no trusted recovery point; {len(catalog.problems)} untrusted or unreadable")
     else:
-        print("no recovery point yet; create one: drkit backup")
+        print_line("no recovery point yet; create one: drkit backup")
     for status in () if as_json else continuous:
         covered = " and ".join(f"from {first} to {last}" for first, last in status.periods)
         lines = (covered and f"recoverable to any second {covered}", status.problem)
-        print(printable(f"{status.source}: {'; '.join(filter(None, lines))}"))
+        print_line(printable(f"{status.source}: {'; '.join(filter(None, lines))}"))
     if not catalog.points and any(isinstance(problem, WrongKey) for problem in catalog.problems):
         raise typer.Exit(WrongKey.exit_code)
 
@@ -181,27 +182,27 @@ def show(
 def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
     from drkit.common.text_format import format_size
 
-    print(f"{descriptor.id} of {printable(descriptor.cluster)}, {descriptor.created} to {descriptor.finished}")
-    print(describe_state(point))
+    print_line(f"{descriptor.id} of {printable(descriptor.cluster)}, {descriptor.created} to {descriptor.finished}")
+    print_line(describe_state(point))
     for warning in descriptor.warnings:
-        print(f"warning: {printable(warning)}")
+        print_line(f"warning: {printable(warning)}")
     for loss in descriptor.shrinkage:
-        print(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
+        print_line(printable(f"{loss.source} shrank since {loss.last_good} in vault {loss.vault}: {loss.description}"))
     for source in descriptor.sources:
         note = " (archive MISSING or changed)" if (source.name, source.vault) in point.missing_archives else ""
         note = " (removed by retention)" if note and source.vault in point.pruned_vaults else note
-        print(f"\n{printable(descriptor.label(source))}: {source.status}{note}")
+        print_line(f"\n{printable(descriptor.label(source))}: {source.status}{note}")
         if not source.ok:
-            print(f"  {printable(source.error)}")
+            print_line(f"  {printable(source.error)}")
         if not source.stored:
             continue
-        print(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
-        print(f"  vault {source.vault}, archive {source.archive}")
+        print_line(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
+        print_line(f"  vault {source.vault}, archive {source.archive}")
         version = source.details.get("versions", {}).get("postgresql")
         if version:
-            print(f"  PostgreSQL {version}")
+            print_line(f"  PostgreSQL {version}")
         for name, fingerprint in source.details.get("fingerprint", {}).get("tables", {}).items():
-            print(f"  {fingerprint['rows']:>12}  {printable(name)}")
+            print_line(f"  {fingerprint['rows']:>12}  {printable(name)}")
 
 
 @handle_errors
@@ -242,9 +243,9 @@ def diff(
     if as_json:
         show_json({"old": earlier.id, "new": later.id, "changes": [change.as_json() for change in changes]})
         return
-    print(f"{earlier.id} → {later.id}")
+    print_line(f"{earlier.id} → {later.id}")
     if not changes:
-        print("no difference")
+        print_line("no difference")
         return
     rows = [
         [printable(change.source), printable(change.item), change.change, printable(_format_values(change))]
@@ -299,7 +300,7 @@ def accept(
     if as_json:
         show_json({"accepted": [candidate.id for candidate in selected if candidate.shrinkage]})
     else:
-        print("\n".join(f"accepted: {message}" for message in messages) or "nothing to accept; see: drkit status")
+        print_line("\n".join(f"accepted: {message}" for message in messages) or "nothing to accept; see: drkit status")
 
 
 @handle_errors
@@ -329,7 +330,7 @@ def drop(
     if as_json:
         show_json({"dropped": point_id})
     else:
-        print(f"recovery point {point_id}: deleted")
+        print_line(f"recovery point {point_id}: deleted")
 
 
 @handle_errors

@@ -82,7 +82,9 @@ def restore(
         list[str] | None,
         typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
     ] = None,
-    plan: Annotated[bool, typer.Option("--plan", help="Show the steps without running them.")] = False,
+    plan: Annotated[
+        bool, typer.Option("--plan", help="Only show the steps. Exit with 16 if they would be refused.")
+    ] = False,
     resume: Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")] = False,
     replace: Annotated[
         bool,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
 from typing import TYPE_CHECKING
@@ -12,12 +13,13 @@ from typing import TYPE_CHECKING
 import typer
 
 from drkit.backup.sources.from_config import read_dsn
-from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
+from drkit.cli.common import CommandSetup, is_verbose, print_line, print_lines, reporter, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover, list_backups
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.clock import SystemClock
 from drkit.common.config.sections import DsnDatabase
+from drkit.common.config_option import add_config_option
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
@@ -27,6 +29,7 @@ from drkit.points.selection import expected_sources_if_any, require_configured_v
 from drkit.points.wal_archive import WalArchive
 from drkit.postgres.connection import APPLICATION_NAME
 from drkit.postgres.database_access import NetworkDatabase
+from drkit.providers.resource_planner import EXAMPLE_SERVER
 from drkit.restore import teardown
 from drkit.restore.cluster_restore import ClusterRestore
 from drkit.restore.context import RestoreContext
@@ -55,6 +58,7 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
+    from drkit.common.errors import DrkitError
     from drkit.common.progress import Reporter
     from drkit.points.catalog import Catalog
     from drkit.points.descriptor import SourceEntry
@@ -139,11 +143,11 @@ class RestoreCommand:
             show_json({"restore": run.restore, "resources": entries})
             return
         for resource in resources:
-            print(f"{resource.kind} {resource.name}: {resource.outcome}")
-        print(f"restore {run.restore} to {self._to}: {'destroyed' if resources else 'nothing to remove'}")
+            print_line(f"{resource.kind} {resource.name}: {resource.outcome}")
+        print_line(f"restore {run.restore} to {self._to}: {'destroyed' if resources else 'nothing to remove'}")
 
     def show_plan(self, request: RestoreRequest, *, resume: bool) -> None:
-        """Print the steps, their estimated duration and any missing target settings (``--plan``)."""
+        """Print the steps, their estimated duration and any reasons to refuse the restore (``--plan``)."""
         self._check_options(request)
         planner = self.create_planner(request)
         if resume:
@@ -153,25 +157,31 @@ class RestoreCommand:
             notes = self._point_in_time(request, reporter()).describe(planner.catalog)
             plan = replace(plan, warnings=(*_advance_warnings(plan, planner, selected), *notes))
         forecast = restore_report.estimate_plan(plan.steps, restore_report.load_recent_samples(), CONCURRENCY_GROUPS)
-        missing = self._missing_settings(plan, planner)
+        refusals = self._refusals(plan, planner, resume=resume)
         if self._as_json:
-            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "missing_settings": missing}})
-            return
-        print_lines(report_output.format_plan(plan, forecast, brief=not is_verbose()))
-        if missing:
-            print_lines(["", f"NOT READY, the restore would be refused: {missing}"])
+            reasons = [{"message": error.message, "hint": error.hint} for error in refusals]
+            show_json({"plan": {**plan.as_json(), "estimate": forecast.as_json(), "refusals": reasons}})
+        else:
+            print_lines(report_output.format_plan(plan, forecast, refusals, brief=not is_verbose()))
+        if refusals:
+            raise typer.Exit(PreflightFailed.exit_code)
 
-    def _missing_settings(self, plan: RestorePlan, planner: RestorePlanner) -> str:
-        """Describe the target settings that are missing to create servers, or return an empty string."""
-        if not planned_nodes(plan):
-            return ""
-        topology = planner.load_topology(planner.load_details(planner.resolve_sources(plan)))
-        try:
+    def _refusals(self, plan: RestorePlan, planner: RestorePlanner, *, resume: bool) -> list[DrkitError]:
+        """Return the reasons to refuse the restore that are known without contacting the target."""
+        checks = () if resume else (self._require_no_unfinished_restore, _require_volume_backups)
+        refusals: list[DrkitError] = []
+        for check in (*checks, partial(self._require_server_settings, planner=planner)):
+            try:
+                check(plan)
+            except (ConfigurationError, PreflightFailed) as error:
+                refusals.append(error)
+        return refusals
+
+    def _require_server_settings(self, plan: RestorePlan, planner: RestorePlanner) -> None:
+        if planned_nodes(plan):
+            topology = planner.load_topology(planner.load_details(planner.resolve_sources(plan)))
             with TargetMachines(plan, self._setup.config) as machines:
                 resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
-        except ConfigurationError as error:
-            return error.message_with_hint
-        return ""
 
     def execute(self, request: RestoreRequest, *, resume: bool) -> None:
         """Start a restore, or resume an interrupted one."""
@@ -211,8 +221,7 @@ class RestoreCommand:
         else:
             plan, selected = self._create_plan(request, planner)
             self._require_no_unfinished_restore(plan)
-            if not request.accept_data_loss:
-                _require_volume_backups(plan)
+            _require_volume_backups(plan)
         confirm_overwrite(self._setup.config, plan, confirmation=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
             confirm_takeover(self._setup.config, request, confirmation=self._confirm)
@@ -325,7 +334,7 @@ class RestoreCommand:
             return
         lines = report_output.format_report(report, brief=not is_verbose())
         if report.unrestored:
-            print(mask("\n".join(lines)))  # its SQL statements must stay on one line
+            print(add_config_option(mask("\n".join(lines))))  # its SQL statements must stay on one line
         else:
             print_lines(lines)
 
@@ -348,7 +357,7 @@ def _advance_warnings(plan: RestorePlan, planner: RestorePlanner, selected: list
 
 def _require_volume_backups(plan: RestorePlan) -> None:
     empty = [volume for details in plan.details_of(RESUME_WORKLOADS, ResumeDetails) for volume in details.empty_volumes]
-    if empty:
+    if empty and not plan.request.accept_data_loss:
         raise PreflightFailed(
             f"no backup of {', '.join(empty)}: workloads would start with empty volumes; nothing was changed",
             "to continue with empty volumes, add --accept-data-loss",
@@ -386,9 +395,9 @@ def _print_reap_result(result: ReapResult, *, as_json: bool) -> None:
         return
     for target, resources in result.removed.items():
         for resource in resources:
-            print(f"{target}: {resource.kind} {resource.name}: {resource.outcome}")
+            print_line(f"{target}: {resource.kind} {resource.name}: {resource.outcome}")
     if not any(result.removed.values()) and not result.failed:
-        print("no expired rehearsals")
+        print_line("no expired rehearsals")
 
 
 def get_target(config: Config, to: str) -> Target:
@@ -403,7 +412,8 @@ def get_target(config: Config, to: str) -> Target:
             raise ConfigurationError(f"clusters: there is no target {to}", f"did you mean --to {similar[0]}?")
         configured = ", ".join(config.clusters) or "none"
         # Backups record these settings only with cluster.token.
-        servers = "" if config.cluster.token else ",\n    server_type: cx23, location: fsn1, image: debian-13"
+        example = ", ".join(f"{key}: {value}" for key, value in EXAMPLE_SERVER.items())
+        servers = "" if config.cluster.token else f",\n    {example}"
         raise ConfigurationError(
             f"clusters: there is no target {to} (configured: {configured})",
             "add it under clusters, as a database or as a cluster:\n"
@@ -451,7 +461,7 @@ def run_table_restore(
             {"point": point, "source": name, "database": destination.display_name, "table": created, "rows": rows}
         )
     else:
-        print(printable(f"restored {rows} rows from {point} as {created} in {destination.display_name}"))
+        print_line(printable(f"restored {rows} rows from {point} as {created} in {destination.display_name}"))
 
 
 def _find_table_destination(config: Config, source: SourceEntry, to: str) -> RestoreDestination:

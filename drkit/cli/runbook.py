@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,6 +13,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    output_width,
     print_table,
     show_json,
     write_report,
@@ -111,13 +113,13 @@ def _write_html(page: FilledPage, file: Path) -> None:
 
 
 def _print_runbook(page: FilledPage) -> None:
+    """Print wrapped text on a terminal, and Markdown into a pipe."""
+    from drkit.common.config_option import add_config_option
+    from drkit.common.markdown_text import render_text
     from drkit.common.redaction import mask
-    from drkit.common.text_format import printable
+    from drkit.common.text_format import printable, printable_lines
 
-    print(mask(f"# {printable(page.title)}\n"))
-    for note in page.preamble:
-        print(mask(f"> {printable(note)}"))
-    if page.preamble:
-        print()
-    for line in page.text.splitlines():
-        print(mask(printable(line)))
+    notes = "\n>\n".join(f"> {printable(note)}" for note in page.preamble)
+    parts = (f"# {printable(page.title)}", notes, add_config_option(page.text))
+    markdown, width = mask("\n\n".join(filter(None, parts))), output_width()
+    print(printable_lines(markdown if width == sys.maxsize else render_text(markdown, width)))

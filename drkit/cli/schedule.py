@@ -16,6 +16,7 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_line,
     print_notice,
     print_table,
     read_own_config,
@@ -291,7 +292,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
         show_json(view.as_json())
         return
     status = "SCHEDULER NOT RUNNING" if view.scheduler is None else f"scheduler: {view.scheduler}"
-    print(f"cluster {printable(cluster)}: {status}")
+    print_line(f"cluster {printable(cluster)}: {status}")
     columns = [HEADINGS.index(name) for name in (HEADINGS if is_verbose() else ("JOB", "NEXT", "LAST RUN", "RESULT"))]
     print_table([HEADINGS[column] for column in columns], [[row[column] for column in columns] for row in view.rows()])
 

@@ -13,6 +13,7 @@ from drkit.cli.common import (
     exit_codes_help,
     handle_errors,
     is_verbose,
+    print_line,
     print_lines,
     read_cluster_status,
     reporter,
@@ -20,6 +21,7 @@ from drkit.cli.common import (
     show_json,
     write_report,
 )
+from drkit.common.errors import NOT_SAFE
 from drkit.common.redaction import mask
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ _LOCK_SECONDS = 30.0
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    app.command("status", epilog=exit_codes_help(10, 11, 12))(status)
+    app.command("status", epilog=exit_codes_help(10, 11, 12, NOT_SAFE))(status)
     app.command("metrics", epilog=exit_codes_help(12))(metrics)
     app.command("notify", epilog=exit_codes_help(12))(notify)
 
@@ -47,10 +49,11 @@ def status(
 ) -> None:
     """Show whether the cluster could be restored right now.
 
-    The answer is safe, at risk or would be lost, followed by what to fix. With --verbose, also shows every source,
-    vault, drill, restore and job.
+    The answer is safe, at risk or would be lost, followed by what to fix. Exits with 0 only if it is safe. With
+    --verbose, also shows every source, vault, drill, restore and job.
     """
     from drkit.monitor import status_report
+    from drkit.monitor.status_assessment import SAFE
 
     result, vault_error = read_cluster_status(set_up(config_file, uses_records=True))
     if html is not None:
@@ -59,8 +62,10 @@ def status(
         raise vault_error
     if as_json:
         show_json(result.as_json())
-        return
-    print_lines(status_report.render_status_text(result, brief=not is_verbose()))
+    else:
+        print_lines(status_report.render_status_text(result, brief=not is_verbose()))
+    if result.verdict != SAFE:
+        raise typer.Exit(NOT_SAFE)
 
 
 @handle_errors
@@ -151,4 +156,4 @@ def notify(
             {"sent": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}
         )
         return
-    print("nothing new to report" if message is None else mask(f"{message.title}\n{message.body}"))
+    print_line("nothing new to report" if message is None else f"{message.title}\n{message.body}")

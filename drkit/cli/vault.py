@@ -12,6 +12,7 @@ from drkit.cli.common import (
     JsonOption,
     exit_codes_help,
     handle_errors,
+    print_line,
     print_table,
     reporter,
     set_up,
@@ -114,10 +115,10 @@ def accept_rollback(
         show_json({"plan": plan, "vaults": [asdict(outcome) for outcome in outcomes]})
         return
     for outcome in outcomes:
-        print(f"vault {outcome.vault}: rollback {'would be accepted' if plan else 'accepted'}")
-        print(f"  newest recovery point: {outcome.newest or 'none'}")
-        print(f"  lost, as far as this machine knows: {', '.join(outcome.lost) or 'none'}")
+        print_line(f"vault {outcome.vault}: rollback {'would be accepted' if plan else 'accepted'}")
+        print_line(f"  newest recovery point: {outcome.newest or 'none'}")
+        print_line(f"  lost, as far as this machine knows: {', '.join(outcome.lost) or 'none'}")
     if not outcomes:
-        print("this machine sees no rollback; if you restored a vault, name it: drkit vault accept-rollback VAULT")
+        print_line("this machine sees no rollback; if you restored a vault, name it: drkit vault accept-rollback VAULT")
     elif not plan:
-        print("next: drkit verify, then drkit backup")
+        print_line("next: drkit verify, then drkit backup")

@@ -16,6 +16,7 @@ from drkit.cli.common import (
     handle_errors,
     indent_lines,
     is_verbose,
+    print_line,
     reporter,
     set_up,
     show_json,
@@ -152,15 +153,15 @@ def _print_results(
     shown = findings.items
     if len(shown) > _MAX_LISTED and not is_verbose():
         shown = [item for item in shown if item.problems or item.subject in findings.refused]
-        print(f"ok    {len(findings.items) - len(shown)} checks; --verbose lists them")
+        print_line(f"ok    {len(findings.items) - len(shown)} checks; --verbose lists them")
     for item in shown:
         refused = [f"a restore will leave out {text}" for text in findings.refused.get(item.subject, ())]
         status = "WARN" if refused else "ok"
-        print(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
+        print_line(f"{'FAIL' if item.problems else status:<6}{printable(item.subject)}")
         for text in (*item.problems, *refused):
-            print(indent_lines(text, 6))
+            print_line(indent_lines(text, 6))
     for vault, coverage in covered.items():
-        print(
+        print_line(
             f"vault {vault}: {coverage.read} of {coverage.archives} archives read within {format_age(coverage.period)}"
         )
     unread = sum(coverage.archives - coverage.read for coverage in covered.values())
@@ -169,7 +170,7 @@ def _print_results(
         summary = f"no damage found; {unread} archives were not read yet, later runs read them"
     if findings.refused:
         summary = "no damage found, but a restore would be partial; fix these objects in the source, then: drkit backup"
-    print(summary if not failures else f"FAILED checks: {len(failures)}")
+    print_line(summary if not failures else f"FAILED checks: {len(failures)}")
 
 
 def _connect(kubeconfig: Path | None) -> KubeApi | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar, NamedTuple
 
+NOT_SAFE = 24
 EXIT_CODES: dict[int, str] = {
     0: "done",
     1: "unexpected error",
@@ -21,6 +22,7 @@ EXIT_CODES: dict[int, str] = {
     21: "drill verdict: data lost",
     22: "drill invalid: the steady state did not hold, the fault was not confirmed, or the prober was impaired",
     23: "audit findings",
+    NOT_SAFE: "status: at risk or would be lost",
     130: "interrupted, reverted",
 }
 

@@ -23,6 +23,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
 from drkit.common import state
 from drkit.common.clock import SystemClock, format_timestamp_ms
+from drkit.common.config_option import add_config_option
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_lines, wrap_text
 
@@ -258,7 +259,7 @@ class PlainReporter:
             yield task
 
     def note(self, text: str) -> None:
-        _write(None, self._lock, printable_lines(mask(text)))
+        _write(None, self._lock, printable_lines(add_config_option(mask(text))))
 
     def warn(self, text: str) -> None:
         self.note(f"warning: {text}")
@@ -336,7 +337,7 @@ class TerminalReporter:
 
         console = self._progress.console if self._progress is not None else Console(stderr=True)
         buffer_message(text)
-        wrapped = wrap_text(printable_lines(mask(text)), console.width)
+        wrapped = wrap_text(printable_lines(add_config_option(mask(text))), console.width)
         console.print(wrapped, soft_wrap=True, style=style or None, markup=False, highlight=False)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from html import escape
 from typing import TYPE_CHECKING
@@ -57,7 +58,11 @@ def wrap_line(line: str, width: int, indent: int) -> list[str]:
     """Wrap a line at spaces, and indent the continuation lines.
 
     Names, paths, settings and commands stay on one line so that they can be copied, even if that line is too long.
+    In a line that does not fit, paths in the home directory start with ``~``.
     """
+    home = os.environ.get("HOME", "").rstrip("/")
+    if len(line) > width and home not in {"", "/root"}:  # a path in /root may be on a node
+        line = re.sub(rf"(?<![^\s(]){re.escape(home)}/", "~/", line)
     if len(line) <= width:
         return [line.rstrip()]
     lines, end = [""], 0

@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster import lease
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
-from drkit.common.config.loader import load_config
 from drkit.common.errors import ClusterBusy, DrkitError, FaultFailed, Interrupted, KubeUnreachable, PreflightFailed
 from drkit.common.text_format import format_duration, format_table
 from drkit.drill import history
 from drkit.drill.faults.cleanup import CleanupResult, revert_leftovers
 from drkit.drill.probes import probe_database
-from drkit.drill.refusals import check_forceable
+from drkit.drill.refusals import blocking_refusals, check_forceable
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
 from drkit.drill.run_scenario import ScenarioRunner
@@ -28,8 +27,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
+    from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.drill.history import DrillFiles
+    from drkit.drill.refusals import Refusal
     from drkit.drill.run_scenario import DrillPlan, Predictor
     from drkit.drill.scenario_files import ScenarioFile
     from drkit.drill.scenario_model import Scenario
@@ -46,6 +47,11 @@ class DrillPreview:
     """The output of ``--plan`` for one drill."""
 
     plan: DrillPlan
+    forced: Collection[str]
+
+    @property
+    def is_refused(self) -> bool:
+        return bool(blocking_refusals(self.plan.refusals, self.forced))
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -86,12 +92,13 @@ class DrillPreview:
             *format_table(["PROBE", "ENDPOINT", "EVERY", "WINDOW", "PREDICTED"], probes),
             "",
             f"must happen: {', '.join(drill.expect) or 'nothing'}; must hold: {', '.join(drill.hold) or 'nothing'}",
-            *(
-                f"{'note' if refusal.is_warning else 'refused'}, {refusal.name}: {refusal.message}"
-                for refusal in self.plan.refusals
-            ),
-            "",
+            *(f"{self._label(refusal)}, {refusal.name}: {refusal.message}" for refusal in self.plan.refusals),
         ]
+
+    def _label(self, refusal: Refusal) -> str:
+        if refusal.is_warning:
+            return "note"
+        return "refused" if blocking_refusals([refusal], self.forced) else "forced"
 
 
 def _format_prediction(predicted: Mapping[str, Any] | None) -> str:
@@ -149,11 +156,17 @@ class SuiteRunner:
     """
 
     def __init__(
-        self, config_file: Path, reporter: Reporter, *, predictor: Predictor, forced: Collection[str] = ()
+        self,
+        config: Config,
+        config_file: Path,
+        reporter: Reporter,
+        *,
+        predictor: Predictor,
+        forced: Collection[str] = (),
     ) -> None:
         check_forceable(forced)
         self._predictor = predictor
-        self._file, self._config, self._reporter, self._forced = config_file, load_config(config_file), reporter, forced
+        self._file, self._config, self._reporter, self._forced = config_file, config, reporter, forced
         self._cluster = open_target_cluster(self._config, reporter)
 
     def _scenario_runner(self) -> ScenarioRunner:
@@ -172,7 +185,7 @@ class SuiteRunner:
         plans, skipped = [], []
         for entry, scenario in scenarios:
             try:
-                plans.append(DrillPreview(self._scenario_runner().plan(entry.name, scenario)))
+                plans.append(DrillPreview(self._scenario_runner().plan(entry.name, scenario), self._forced))
             except PreflightFailed as error:
                 if len(scenarios) == 1:
                     raise

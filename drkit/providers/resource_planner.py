@@ -40,7 +40,8 @@ _CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 LAB_BALANCER = "balancer"
 """The name of a lab's only load balancer."""
-_EXAMPLES = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
+EXAMPLE_SERVER = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
+"""The values that hints suggest for a Hetzner target."""
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
 
@@ -224,9 +225,10 @@ class _ResourcePlanner:
         return ConfigurationError(f"{self._section}.{key}: expected {expected}")
 
     def _not_recorded_error(self, key: str, node: _Node) -> ConfigurationError:
-        unset = [f"{name}: {value}" for name, value in _EXAMPLES.items() if not getattr(self._target, name)]
+        unset = [f"{name}: {value}" for name, value in EXAMPLE_SERVER.items() if not getattr(self._target, name)]
         return ConfigurationError(
-            f"{self._section}.{key}: expected a value such as {_EXAMPLES[key]}: the backup has none for {node.name}",
+            f"{self._section}.{key}: expected a value such as {EXAMPLE_SERVER[key]}:"
+            f" the backup has none for {node.name}",
             f"for example, add to {self._section}: {{{', '.join(unset)}}}",
         )
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.common.errors import VaultUnreachable
+from drkit.common.errors import NOT_SAFE, VaultUnreachable
 from drkit.common.progress import PlainReporter
 from drkit.lab import running_lab
 from drkit.lab.generated_files import HCLOUD_TOKEN
@@ -114,7 +114,7 @@ def test_databases(
 def test_troubleshooting_and_monitoring(database_owner: Reader) -> None:
     assert "pg_dump exited with 0" in database_owner.run_example(guide("troubleshooting"))
     assert "shop" in (database_owner.home / "drkit-support.txt").read_text()
-    database_owner.run_example(guide("monitoring"))
+    database_owner.run_example(guide("monitoring"), may_exit_with=NOT_SAFE)
     assert "no scheduler is running" in (database_owner.home / "status.html").read_text()
 
 

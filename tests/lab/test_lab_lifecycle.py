@@ -121,6 +121,10 @@ def test_missing_lab_is_reported_with_the_existing_ones(single_server_lab: Lab, 
     result = lab_user.run("status", name=f"{lab_user.prefix}-none", expect=16)
     assert single_server_lab["name"] in result.err
     assert lab_user.run("down", "--json", name=f"{lab_user.prefix}-none").json()["removed"] == 0
+    _, existing, suggestion = lab_user.run("down", name=f"{lab_user.prefix}-none").out.splitlines()
+    names = existing.removeprefix("existing labs: ").split(", ")
+    assert single_server_lab["name"] in names
+    assert suggestion == f"to remove one: drkit lab down --name {names[0]}"
 
 
 def test_interrupted_up_removes_the_partial_lab(

@@ -67,7 +67,7 @@ def test_deep_verification_is_recorded_in_the_vault(site: Site, small_database: 
     assert site.run("verify", "--deep", "--json").json()["verified"] is True
     site.environment["XDG_CACHE_HOME"] = str(site.path / "another-machine")
     assert site.points()[0]["verified"]["level"] == "restored"
-    assert site.run("status", "--json").json()["sources"][0]["verified_at"] is not None
+    assert site.run("status", "--json", expect=24).json()["sources"][0]["verified_at"] is not None
 
 
 def test_content_fingerprints_match_after_a_restore(

@@ -232,7 +232,7 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
 
     def is_healthy() -> bool:
         result = finish(runbook_lab.shell(check.text))
-        return result.status == 0 and "refused, unhealthy" not in result.out
+        return "must happen: " in result.out and "refused, unhealthy" not in result.out
 
     until(is_healthy, 300, every=5)
     drills = runbook_lab.user.home / "state/drkit/drills"
@@ -252,7 +252,11 @@ def test_runbook_reverts_the_fault_of_a_killed_drill(runbook_lab: RunbookLab) ->
     until(lambda: finish(runbook_lab.shell(undo.text)).status == undo.status, 120, every=5)
 
     until(is_healthy, 300, every=5)
-    runbook_lab.run_runbook("drill-refused-or-invalid")
+    report, plan = runbook_lab.blocks("drill-refused-or-invalid")
+    runbook_lab.run_block(report)
+    planned = finish(runbook_lab.shell(plan.text))  # the killed drill's lease may not have expired yet
+    refusals = set(re.findall(r"(?m)^refused, ([\w-]+)", planned.out))
+    assert (planned.status, refusals) in [(0, set()), (16, {"busy"})], planned
 
 
 @pytest.mark.parametrize("page", ["backup-is-late", "jobs-not-running", "no-second-copy", "not-verified", "vault-down"])

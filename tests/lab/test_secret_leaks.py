@@ -245,8 +245,8 @@ def _run_routine_commands(detector: LeakDetector, owner: Owner, monkeypatch: pyt
     exported = detector.run("keys", "export", "--to", "b.age", "--printable", "b.html", "--json").json()
     assert "k3s-token" in {item["name"] for item in exported["items"]}
     detector.run("keys", "check", "--bundle", "b.age", "--identity", str(owner.identity))
-    detector.run("status", "--html", "status.html")
-    detector.run("status", "--json")
+    detector.run("status", "--html", "status.html", expect=24)
+    detector.run("status", "--json", expect=24)
     detector.run("metrics", "--textfile", "drkit.prom")
     detector.run("notify", "--test")
     detector.run("schedule", "show", "--json")

@@ -74,7 +74,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert [kind for kind, _ in _drain_messages(receiver)] == ["failure"]
 
     site.run("backup")
-    first = site.run("status").out.splitlines()[0]
+    first = site.run("status", expect=24).out.splitlines()[0]
     assert first.endswith("AT RISK: no backup has been verified by a restore (and 1 more)")
     site.run("notify")
     [(kind, message)] = _drain_messages(receiver)
@@ -83,7 +83,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert "resolved after" in message
 
     site.run("verify", "--deep")
-    assert site.run("status").out.splitlines()[0].endswith(f"AT RISK: {NO_ESCROW}")
+    assert site.run("status", expect=24).out.splitlines()[0].endswith(f"AT RISK: {NO_ESCROW}")
     _export_and_move(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()
@@ -114,10 +114,12 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_datab
     site.run("backup")
     site.run("verify", "--deep")
     site.run("keys", "export", "--to", "b.age")
-    assert site.run("status", "--json").json()["reasons"] == ["the escrow bundle is on the same disk as the keys"]
+    assert site.run("status", "--json", expect=24).json()["reasons"] == [
+        "the escrow bundle is on the same disk as the keys"
+    ]
     site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     _export_and_move(site, expect=3)
-    assert site.run("status", "--json").json()["reasons"] == ["the escrow bundle is missing notify.urls.0"]
+    assert site.run("status", "--json", expect=24).json()["reasons"] == ["the escrow bundle is missing notify.urls.0"]
     site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
     _export_and_move(site)
     site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
@@ -127,7 +129,7 @@ def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_datab
     assert site.run("status", "--json").json()["verdict"] == "safe"
     site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
     site.run("keys", "rotate", "signing-key")
-    [reason] = site.run("status", "--json").json()["reasons"]
+    [reason] = site.run("status", "--json", expect=24).json()["reasons"]
     assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
     _export_and_move(site)
     assert site.run("status", "--json").json()["verdict"] == "safe"

@@ -192,8 +192,10 @@ def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(backups: TwoVaultB
     backups.drop_offsite()
     backups.content(backups.older).flip_bit()
     backups.site.run("schedule", "once", "verify", expect=13)
-    assert any(backups.older["id"] in reason for reason in backups.site.run("status", "--json").json()["reasons"])
-    assert "2 of 4 archives" in backups.machine("laptop").run("status", "--verbose").out
+    assert any(
+        backups.older["id"] in reason for reason in backups.site.run("status", "--json", expect=24).json()["reasons"]
+    )
+    assert "2 of 4 archives" in backups.machine("laptop").run("status", "--verbose", expect=24).out
 
 
 def test_one_damaged_descriptor_hides_no_other_point(backups: TwoVaultBackups) -> None:

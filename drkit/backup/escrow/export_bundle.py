@@ -93,7 +93,9 @@ class _EncryptedBundle:
         return hashlib.sha256(self.armored.encode()).hexdigest()
 
 
-def export_escrow(config_file: Path, bundle_file: Path | None, printable: Path | None, now: datetime) -> EscrowExport:
+def export_escrow(
+    config: Config, config_file: Path, bundle_file: Path | None, printable: Path | None, now: datetime
+) -> EscrowExport:
     """Atomically write an escrow bundle, a printable page or both, and record their fingerprints.
 
     Raises:
@@ -101,7 +103,6 @@ def export_escrow(config_file: Path, bundle_file: Path | None, printable: Path |
         DrkitError: a vault cannot be reached or opened.
     """
     text = loader.read_config_text(config_file)
-    config = loader.load_config(config_file)
     _require_parent_directory(bundle_file, "--to")
     _require_parent_directory(printable, "--printable")
     bundle.encrypt(b"", config.escrow.recipients)  # validate the recipients before contacting the vaults

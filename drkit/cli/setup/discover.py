@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
+from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,7 @@ from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.nodes.ssh_connection import default_key_files
 from drkit.common import process
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import DrkitError
@@ -175,7 +177,12 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     search = _Search()
     file, kube = _find_api(options, search)
     node_objects: list[Object] = search.attempt("nodes", lambda: inventory.list_nodes(kube), []) if kube else []
-    machines = _discover_nodes(inventory.merge_members((), node_objects), options.login, search)
+    members = inventory.merge_members((), node_objects)
+    machines = _discover_nodes(members, options.login, search)
+    login = options.login
+    if machines and login.key is None:
+        reached = [member for member, machine in zip(members, machines, strict=True) if not machine.ssh_error]
+        login = replace(login, key=_find_key_file(reached, login, search))
     cloud_project = _discover_project(options, machines, search)
     postgres: tuple[DiscoveredPostgres, ...] = ()
     probes: tuple[ProbedUrl, ...] = ()
@@ -185,7 +192,7 @@ def discover_cluster(options: InitOptions) -> DiscoveredCluster:
     return DiscoveredCluster(
         options.name,
         file,
-        options.login,
+        login,
         machines,
         postgres,
         probes,
@@ -243,6 +250,17 @@ def _discover_nodes(
         if problem is not None:
             search.missing.append(problem)
     return tuple(discovered)
+
+
+def _find_key_file(reached: Sequence[ClusterMember], login: SshLogin, search: _Search) -> Path | None:
+    """Return the file in ``~/.ssh`` that logs in to all reached nodes. The escrow bundle needs a named file."""
+    with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
+        for file in default_key_files() if reached else ():
+            if not any(pool.map(_test_login, reached, repeat(replace(login, key=file)))):
+                return file
+    hint = "set cluster.ssh.key to the private key's file, or the escrow bundle will be incomplete"
+    search.missing.append(FailedLookup("SSH key", "no default key in ~/.ssh logs in to the nodes", hint))
+    return None
 
 
 def _test_login(member: ClusterMember, login: SshLogin) -> FailedLookup | None:

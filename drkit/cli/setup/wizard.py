@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -13,8 +12,8 @@ from pathlib import Path
 import typer
 from pydantic import ValidationError
 
-from drkit.cli.backup import backup
-from drkit.cli.common import print_lines, print_notice, reporter, show_json
+from drkit.cli.backup import back_up
+from drkit.cli.common import print_line, print_lines, print_notice, read_own_config, reporter, show_json
 from drkit.cli.setup import config_file, create_storage_box
 from drkit.cli.setup.discover import (
     AUTHORIZED_KEYS_FILE,
@@ -97,7 +96,7 @@ def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tupl
     text = os.environ.get(_DSN_VARIABLE, "").strip()
     while True:
         if not text and request.interactive:
-            print("Leave the password out: drkit asks for it without showing it.")
+            print_line("Leave the password out: drkit asks for it without showing it.")
             text = typer.prompt(f"Connection string ({_DSN_FORM.replace(':PASSWORD', '')})").strip()
         try:
             dsn, text = _test_connection(text, ask_password=request.interactive)
@@ -166,7 +165,7 @@ def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -
     if not discovery.name:
         name = _ask_for_name(name, request.to)
     while not (vault or request.storage_box):
-        print("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
+        print_line("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
         answer = typer.prompt("Store them in", default=directory)
         try:
             location = _vault_location(answer.strip())
@@ -235,21 +234,20 @@ def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dic
     print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
     print_lines([f"written: {request.to}"])
     if credentials:
-        print("copy each *.passphrase file to a safe place: no backup opens without it")
-    option = "" if request.to == Path("drkit.yaml") else f" --config {printable(shlex.quote(str(request.to)))}"
+        print_line("copy each *.passphrase file to a safe place: no backup opens without it")
     keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
     if keys in credentials:
         print_lines([f"add the lines of {keys} to .ssh/authorized_keys on the vault's host"])
     if not discovery.database and not discovery.kubeconfig:
-        print("for one PostgreSQL database instead: drkit init --force --database NAME")
+        print_line("for one PostgreSQL database instead: drkit init --force --database NAME")
     if keys in credentials or not credentials or not (discovery.database or discovery.machines):
-        print(f"next: review the file, then run: drkit check{option}")
+        print_line("next: review the file, then run: drkit check")
     elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
-        backup(config_file=request.to)
+        back_up(read_own_config(request.to, claim_name=True)[0], suggest_verify=False)
         verify(deep=True, config_file=request.to)
-        print(f"next: see what is left to do: drkit status{option}")
+        print_line("next: see what is left to do: drkit status")
     else:
-        print(f"next: drkit backup{option}")
+        print_line("next: drkit backup")
 
 
 def _storage_box_token(vault: str) -> str:
@@ -268,6 +266,8 @@ def _print_discovery(discovery: DiscoveredCluster) -> None:
     for node in discovery.machines:
         role = "server" if node.is_server else "agent"
         lines.append(f"{role}: {node.name} at {node.address}{'' if node.ssh_error else ', SSH works'}")
+    if discovery.machines and discovery.login.key:
+        lines.append(f"SSH key: {discovery.login.key}")
     lines += [
         f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
         for cluster in discovery.postgres

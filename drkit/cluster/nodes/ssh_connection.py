@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import getpass
 import logging
+import os
 import socket
 import threading
 import time
@@ -270,9 +271,15 @@ def _configured_keys(hop: _Hop, file: Path) -> Generator[paramiko.PKey, None, No
 def _default_keys() -> Generator[paramiko.PKey, None, None]:
     with suppress(*_KEY_ERRORS), closing(paramiko.Agent()) as agent:
         yield from agent.get_keys()
-    for name in _DEFAULT_KEYS:
+    for file in default_key_files():
         with suppress(*_KEY_ERRORS):
-            yield from _keys_in_file(Path.home() / ".ssh" / name)
+            yield from _keys_in_file(file)
+
+
+def default_key_files() -> list[Path]:
+    """Return the existing private keys that are tried, after those of ssh-agent, if no key is configured."""
+    files = (Path.home() / ".ssh" / name for name in _DEFAULT_KEYS)
+    return [file for file in files if os.access(file, os.R_OK)]
 
 
 def _keys_in_file(file: Path) -> Generator[paramiko.PKey, None, None]:

@@ -17,6 +17,7 @@ from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from drkit.common.errors import DrkitError
     from drkit.restore.engine.restore_report import RestoreEstimate, RestoreReport, StepReport
     from drkit.restore.engine.step_graph import RestorePlan
 
@@ -267,7 +268,9 @@ def _format_offset(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
-def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: bool = False) -> list[str]:
+def format_plan(
+    restore_plan: RestorePlan, estimate: RestoreEstimate, refusals: Sequence[DrkitError] = (), *, brief: bool = False
+) -> list[str]:
     """Return the lines that ``--plan`` prints. ``brief`` leaves out the estimate and dependencies of each step."""
     mode = "" if restore_plan.mode == "databases" else f", mode {restore_plan.mode},"
     lines = [f"restore to {restore_plan.target}{mode} uses:"]
@@ -290,7 +293,15 @@ def format_plan(restore_plan: RestorePlan, estimate: RestoreEstimate, *, brief: 
     else:
         steps = format_table(["", "STEP", "DESCRIPTION", "ESTIMATE", "AFTER"], rows)
     lines += ["", "steps:", *steps, ""]
-    return [*lines, _format_estimate(estimate)]
+    lines.append(_format_estimate(estimate))
+    if not refusals:
+        return lines
+    # The verdict is at both ends: a pager shows the start of a long plan, and a terminal its end.
+    verdict = "NOT READY: the restore would be refused"
+    reasons = [
+        text for error in refusals for text in (f"  ! {error.message}", error.hint and f"    hint: {error.hint}")
+    ]
+    return [f"{verdict}; the reasons follow the steps", "", *lines, "", verdict, *filter(None, reasons)]
 
 
 def _format_estimate(estimate: RestoreEstimate) -> str:

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shlex
 import subprocess
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -67,6 +68,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     screen = converse(site, [*answers, *places, ("first backup", "")])
     assert "not found" not in screen, "a user without a cluster is not told what a cluster needs"
     assert "everything is intact" in screen
+    assert re.findall(r"next: [^\r\n]*", screen) == ["next: see what is left to do: drkit status"]
     assert address in screen, "the user sees the connection string while typing it"
     assert site.postgres.password not in screen + site.config.read_text()
     (error,) = re.findall(r"(?s)cannot connect.*?\n(?=Leave)", screen)
@@ -75,7 +77,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     assert not re.search(r"\x1b\[(\d+;)?3\d[;m]", screen), "NO_COLOR is set"
     assert list(load_config(site.config).vaults) == ["databases"]
 
-    status = drkit("status").stdout
+    status = drkit("status", expect=24).stdout
     assert "no backup" not in status
     for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running"):
         assert risk in status
@@ -93,6 +95,36 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     for text in (status, plan.stdout, restored.stdout, drkit("points").stdout, drkit("schedule", "show").stdout):
         assert max(map(len, text.splitlines())) <= 80, text
         assert len(text.splitlines()) <= 24, text
+
+
+def test_suggested_commands_work_with_a_configuration_elsewhere(
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
+    option = "--config 'my shop/drkit.yaml'"
+    output = drkit("init", "--database", "shop", "--to", "my shop/drkit.yaml").stdout
+    for expected in (f"backup {option}", f"verify {option} --deep"):
+        assert output.endswith(f" drkit {expected}\n")
+        output = drkit(*shlex.split(expected)).stdout
+    status = drkit("status", *shlex.split(option), expect=24).stdout
+    assert f"drkit keys export {option}" in status
+    assert f"drkit schedule unit {option};" in status
+    assert f"drkit points {option}" in drkit("points", "show", "2001", *shlex.split(option), expect=15).stderr
+    assert json.loads(drkit("status", "--json", *shlex.split(option), expect=24).stdout)["verdict"] == "at risk"
+
+
+def test_paths_in_the_home_directory_fit_80_columns(
+    site: Site, small_database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = site.path / ("long-name" * 8)
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("DATABASE_URL", site.postgres.address(small_database))
+    config = str(home / "shop/drkit.yaml")
+    output = drkit("init", "--database", "shop", "--to", config).stdout
+    assert output.endswith("next: drkit backup --config ~/shop/drkit.yaml\n")
+    for command, code in (("backup", 0), ("verify", 0), ("points show latest", 0), ("check", 0), ("status", 24)):
+        output += drkit(*command.split(), "--config", config, expect=code).stdout
+    assert [line for line in output.splitlines() if len(line) > 80] == []
 
 
 def test_directory_that_cannot_be_created_fails_the_check_and_the_backup(

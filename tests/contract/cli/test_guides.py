@@ -7,6 +7,7 @@ import subprocess
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from drkit.common.errors import NOT_SAFE
 from tests.runbooks import document, guide
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def test_quick_start_then_verification_and_escrow(
     site.run_block(restore)
     with site.connect(databases["shop_restored"]) as connection:
         assert connection.execute("select count(*) from purchase").fetchone() == (2000,)
-    assert "AT RISK" in site.run_block(status).out
+    assert "AT RISK" in site.run_block(replace(status, status=NOT_SAFE)).out
 
     site.run_runbook(guide("verify"))
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import shutil
+import subprocess
 from typing import TYPE_CHECKING
 
 import pytest
@@ -173,3 +175,22 @@ def test_unreachable_api_is_reported_and_skipped(tmp_path: Path, monkeypatch: py
     assert status == 0
     assert "not found: kubeconfig" in output
     assert load_config(tmp_path / "drkit.yaml").cluster.kubeconfig == tmp_path / "kubeconfig"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the SSH login requires root")
+def test_default_key_that_logs_in_is_recorded_for_the_escrow(
+    cluster: MemoryApi, host: BorgServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(kubeconfig(tmp_path, cluster.url)))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
+    (tmp_path / ".ssh").mkdir()
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / ".ssh/id_ed25519"], check=True)
+    options = ("--ssh-port", str(host.port), "--ssh-known-hosts", str(host.known_hosts), "--force")
+    assert "hint: set cluster.ssh.key" in init(tmp_path, *options)[1]
+    assert load_config(tmp_path / "drkit.yaml").cluster.ssh.key is None
+
+    key = tmp_path / ".ssh/id_rsa"
+    shutil.copy(host.key, key)
+    assert f"\nSSH key: {key}\n" in init(tmp_path, *options)[1]
+    assert load_config(tmp_path / "drkit.yaml").cluster.ssh.key == key

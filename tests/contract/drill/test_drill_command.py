@@ -14,7 +14,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from typer.testing import CliRunner
 
+from drkit.cli.main import app
 from drkit.restore.nodes.stale_objects import PODS
 from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.contract.kubeconfigs import kubeconfig
@@ -73,11 +75,14 @@ class DrillCluster:
                 number += 1
                 self.make_pod(number)
 
-    def start(self, **times: str) -> subprocess.Popen[str]:
-        """Start the drill in a child process."""
+    def write_scenario(self, **times: str) -> None:
         durations = {"steady": "500ms", "lasts": "1s", "window": "1s", **times}
         (self.directory / "chaos").mkdir(exist_ok=True)
         (self.directory / "chaos/page-lost.yaml").write_text(SCENARIO.format(url=self.url, **durations))
+
+    def start(self, **times: str) -> subprocess.Popen[str]:
+        """Start the drill in a child process."""
+        self.write_scenario(**times)
         config = ["--config", str(self.directory / "drkit.yaml"), "--force", "backup-age", "--json"]
         return subprocess.Popen(
             [
@@ -204,3 +209,15 @@ def test_concurrent_drill_is_refused_and_the_first_continues(cluster: DrillClust
     assert first.poll() is None
     first.send_signal(signal.SIGTERM)
     assert finish(first).status == INTERRUPTED
+
+
+def test_plan_of_a_refused_drill_is_not_ready_unless_forced(cluster: DrillCluster) -> None:
+    cluster.write_scenario()
+    plan = ["drill", "run", "page-lost", "--plan", "--config", str(cluster.directory / "drkit.yaml")]
+    refused = CliRunner().invoke(app, plan)
+    lines = refused.stdout.splitlines()
+    assert (refused.exit_code, {lines[0], lines[-1]}) == (REFUSED, {"NOT READY: page-lost would be refused"})
+    assert "\nrefused, backup-age: " in refused.stdout
+    forced = CliRunner().invoke(app, [*plan, "--force", "backup-age"])
+    assert (forced.exit_code, "NOT READY" in forced.stdout, "\nrefused, " in forced.stdout) == (0, False, False)
+    assert "\nforced, backup-age: " in forced.stdout

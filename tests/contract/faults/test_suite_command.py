@@ -65,7 +65,7 @@ def test_suite_plan_continues_after_unrunnable_scenario(config: Path) -> None:
     result = CliRunner().invoke(
         app, ["drill", "run", "--suite", "nightly", "--plan", "--config", str(config), "--json"]
     )
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == 16, result.output
     document = json.loads(result.stdout)
     assert document["plans"] == []
     assert [entry["scenario"] for entry in document["not_run"]] == [

@@ -94,7 +94,7 @@ def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Pat
     assert "can be ordered: cax11 with debian-13 in nbg1" in drkit("check", "--targets")
     api.project.injected.removals = {"cax11": FUTURE}
     drkit("schedule", "once", "check", expect=16)
-    assert "cax11 in nbg1 cannot be ordered after 2099-03-01" in drkit("status", "--json")
+    assert "cax11 in nbg1 cannot be ordered after 2099-03-01" in drkit("status", "--json", expect=24)
     assert {method for method, _ in api.requests} == {"GET"}
 
 
@@ -166,12 +166,12 @@ def test_status_and_prune(
     raw["stats"]["size"] = int(raw["storage_box_type"]["size"] * 0.95)
     ssh = {"key": str(borg_server.key), "known_hosts": str(borg_server.known_hosts)}
     back_up(api, tmp_path, url=borg_server.url("k3s"), ssh=ssh, storage_box=TOKENS)
-    output = drkit("status", "--verbose")
+    output = drkit("status", "--verbose", expect=24)
     assert "Storage Box backups is 95% full" in output
     assert "snapshot plan" in output.lower()
     assert "Hetzner: GET /storage_boxes: done in" in output
     monkeypatch.setenv("READER", "a-revoked-token")
-    assert "unauthorized" in json.loads(drkit("status", "--json"))["vaults"][0]["storage_box_error"]
+    assert "unauthorized" in json.loads(drkit("status", "--json", expect=24))["vaults"][0]["storage_box_error"]
 
     snapshots_at_compaction: list[int] = []
     compact = BorgVault.compact

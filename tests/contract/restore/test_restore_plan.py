@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -109,9 +111,17 @@ class RestoreCli:
         )
         return str(reduced_config)
 
+    def with_target(self, target: str) -> str:
+        """Write a configuration with another entry under ``clusters`` and return its path."""
+        extended_config = self._file.with_name("more.yaml")
+        extended_config.write_text(CONFIG + target)
+        return str(extended_config)
+
     def plan(self, *arguments: str) -> dict[str, Any]:
-        """Return the plan that ``--plan --json`` prints."""
-        document: dict[str, Any] = json.loads(self.run("--plan", "--json", *arguments).stdout)["plan"]
+        """Return the plan that ``--plan --json`` prints. The exit code must agree with its refusals."""
+        result = CliRunner().invoke(app, ["restore", "--config", str(self._file), "--plan", "--json", *arguments])
+        document: dict[str, Any] = json.loads(result.stdout)["plan"]
+        assert result.exit_code == (16 if document["refusals"] else 0), result.output
         return document
 
 
@@ -127,9 +137,6 @@ def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestoreCli]:
 
 def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> None:
     plan = cli.plan("--to", "new-cluster")
-    assert "ssh.key: expected the key to log in" in plan["missing_settings"], (
-        "the plan should list missing prerequisites"
-    )
     assert plan["mode"] == "etcd"
     ids = [step["id"] for step in plan["steps"]]
     assert ids[0] == "network"
@@ -141,10 +148,37 @@ def test_plan_shows_sources_and_steps_and_is_deterministic(cli: RestoreCli) -> N
     assert cli.plan("--to", "new-cluster")["steps"] == plan["steps"]
     fresh = cli.plan("--to", "new-cluster", "--mode", "manifests")
     assert "objects apply" in [step["id"] for step in fresh["steps"]]
-    output = cli.run("--to", "new-cluster", "--plan").stdout
+    output = cli.run("--to", "new-cluster", "--plan", expect=16).stdout
     assert "server k3s-w1" in output
     assert "volume docfast/uploads has no backup" in output
     assert cli.plan("--to", "hosts")["steps"][0]["id"] == "server s1"
+
+
+def test_plan_that_would_be_refused_is_not_ready_at_both_ends(cli: RestoreCli) -> None:
+    output = cli.run("--to", "new-cluster", "--plan", expect=16).stdout
+    before, steps, reasons = output.split("NOT READY: the restore would be refused")
+    assert (before, "steps:" in steps) == ("", True)
+    for text in ("no backup of docfast/uploads", "add --accept-data-loss", "ssh.key: expected the key to log in"):
+        assert text in reasons
+    (refusal,) = cli.plan("--to", "new-cluster", "--accept-data-loss")["refusals"]
+    assert "ssh.key" in refusal["message"]
+    with interrupted_restore(cli, "new-cluster"):
+        assert "continue it with --resume" in cli.run("--to", "new-cluster", "--plan", expect=16).stdout
+    assert "NOT READY" not in cli.run("--to", "spare", "--only", "databases/docfast", "--plan").stdout
+
+
+def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_path: Path) -> None:
+    """The backup has no server types, because the cluster has no token."""
+    key = tmp_path / "key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    hint = cli.run("--to", "rebuilt", "--plan", expect=4).stderr
+    example = hint[hint.rindex("  rebuilt: ") :].replace("FILE", str(key))
+    options = ("--to", "rebuilt", "--accept-data-loss", "--config")
+    assert cli.plan(*options, cli.with_target(example))["refusals"] == []
+
+    bare, values = re.split(r",\n +", example)
+    (refusal,) = cli.plan(*options, cli.with_target(f"{bare}}}"))["refusals"]
+    assert refusal["hint"] == f"for example, add to clusters.rebuilt: {{{values.strip()}"
 
 
 def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:

@@ -182,7 +182,7 @@ def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, args)
     assert result.exit_code == 0
     assert "> The configuration could not be loaded" in result.stdout
-    assert "drkit restore --to new-cluster --plan" in result.stdout
+    assert f"drkit restore --config {absent} --to new-cluster --plan" in result.stdout
     self_contained(sheet.read_text(encoding="utf-8"))
     Path(absent).write_text(CONFIG, encoding="utf-8")
     document = json.loads(CliRunner().invoke(app, [*args, "--json"]).stdout)
@@ -191,6 +191,22 @@ def test_command_works_without_configuration_or_vault(tmp_path: Path) -> None:
     assert "drkit restore --to rebuilt --plan" in document["text"]
     listed = json.loads(CliRunner().invoke(app, ["runbook", "--json"]).stdout)["situations"]
     assert [entry["situation"] for entry in listed] == list(PAGES)
+
+
+@pytest.mark.parametrize("situation", PAGES)
+def test_terminal_gets_wrapped_prose_and_unchanged_code(situation: str) -> None:
+    text = PAGES[situation].text
+    output = CliRunner().invoke(app, ["runbook", situation], env={"COLUMNS": "80"}).stdout
+    blocks = re.findall(r"(?ms)^```\w*\n(.*?)^```$", text)
+    prose = output
+    for block in blocks:
+        assert f"\n{block}" in prose
+        prose = prose.replace(f"\n{block}", "\n", 1)
+    assert not re.search(r"(?m)```|\*\*|^#|^ *\|", prose)
+    too_long = [line for line in prose.splitlines() if len(line) > 80]
+    assert [line for line in too_long if not re.fullmatch(r" *\(?`[^`]+`\S*", line)] == []
+    words = re.findall(r"[a-z]+", re.sub(r"```\w+", "", text).lower())
+    assert set(words) <= set(re.findall(r"[a-z]+", output.lower()))
 
 
 def test_the_pages_are_in_the_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
