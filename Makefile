@@ -31,7 +31,8 @@ drill: setup ## kill the lab's PostgreSQL primary and measure how long users wou
 	@$(PYTHON_ENV)/python -m demo drill
 
 # More processes than cores, because many tests wait for servers.
-PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup
+# A crashed worker ends the run: xdist can wait forever after it has replaced one.
+PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup --max-worker-restart=0
 LAB_CORE := tests/lab/test_lab_cluster.py tests/lab/test_lab_workload.py
 
 test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab

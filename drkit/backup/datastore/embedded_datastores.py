@@ -164,7 +164,9 @@ trap 'remove; exit 143' TERM HUP INT PIPE
 if command -v python3 >/dev/null && python3 -c 'import sqlite3' 2>/dev/null; then
     facts=$(python3 -c "$backup" "$copy" "$@") || exit 1
 elif command -v sqlite3 >/dev/null; then
-    sqlite3 -bail state.db '.timeout 60000' ".backup $copy" || exit 1
+    # Without the read transaction, each write of k3s would restart the copy.
+    sqlite3 -bail state.db '.timeout 60000' 'begin; select count(*) from sqlite_master' ".backup $copy" >/dev/null ||
+        exit 1
     sqlite3 -bail "$copy" 'pragma journal_mode = delete' >/dev/null || exit 1
     facts=$(for query; do sqlite3 -bail "$copy" "$query" || exit 1; done) || exit 1
 else

@@ -96,14 +96,21 @@ def test_copy_is_complete_and_leaves_no_files(server: ServerInspection, program:
     assert leftovers(server) == []
 
 
-def test_copy_is_consistent_under_concurrent_writes(server: ServerInspection, program: str, tmp_path: Path) -> None:
-    done = threading.Event()
+def test_copy_ends_and_is_consistent_while_writes_go_on(server: ServerInspection, program: str, tmp_path: Path) -> None:
+    """A copy that restarts at each write never ends, because this database takes longer than the pause between two."""
+    with closing(connect(server)) as database, database:
+        put(database, "/registry/large", value=bytes(20_000_000))
+    done, gave_up = threading.Event(), threading.Event()
 
     def write() -> None:
         with closing(connect(server)) as database:
-            while not done.is_set():
-                put(database, "/registry/busy", value=os.urandom(3000))
+            database.execute("pragma synchronous = off")
+            for _ in range(50_000):
+                if done.wait(0.001):
+                    return
+                put(database, "/registry/busy")
                 database.commit()
+        gave_up.set()
 
     writer = threading.Thread(target=write)
     writer.start()
@@ -112,7 +119,8 @@ def test_copy_is_consistent_under_concurrent_writes(server: ServerInspection, pr
     finally:
         done.set()
         writer.join()
-    assert details["rows"] == details["revision"] >= 503
+    assert not gave_up.is_set()
+    assert details["rows"] == details["revision"] >= 504
     assert differences(content, details, tmp_path) == []
 
 
