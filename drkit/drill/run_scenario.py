@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from drkit import __version__
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.common.clock import format_timestamp_ms
-from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.drill import cluster_health, history
 from drkit.drill.choose_targets import resolve_scenario
@@ -108,6 +107,7 @@ class ScenarioRunner:
 
     def __init__(
         self,
+        config: Config,
         config_file: Path,
         cluster: DrillCluster,
         clock: Clock,
@@ -117,9 +117,9 @@ class ScenarioRunner:
         forced: Collection[str] = (),
     ) -> None:
         self._predictor = predictor
-        self._config_file, self._config, self._cluster = config_file, load_config(config_file), cluster
+        self._config_file, self._config, self._cluster = config_file, config, cluster
         self._clock, self._reporter = clock, reporter
-        self._forced = frozenset(FORCEABLE if ALL in forced else forced)
+        self.forced = frozenset(FORCEABLE if ALL in forced else forced)
 
     def plan(self, name: str, scenario: Scenario, lease: HeldLease | None = None) -> DrillPlan:
         """Resolve a scenario and run its safety checks, without changing the cluster.
@@ -171,7 +171,7 @@ class ScenarioRunner:
             kube=self._cluster.kube,
             power=self._cluster.power,
             watchdog=self._cluster.watchdog and self._cluster.watchdog.avoiding(affected),
-            allow_unwatched=NO_WATCHDOG in self._forced,
+            allow_unwatched=NO_WATCHDOG in self.forced,
             k3s_binary=self._config.drills.k3s_binary,
             pod=self._own_pod,
         )
@@ -257,9 +257,9 @@ class ScenarioRunner:
         for refusal in plan.refusals:
             if refusal.is_warning:
                 self._reporter.warn(refusal.message)
-        for refusal in overridden_refusals(plan.refusals, self._forced):
+        for refusal in overridden_refusals(plan.refusals, self.forced):
             self._reporter.warn(f"forced, {refusal.name}: {refusal.message}")
-        blocking = blocking_refusals(plan.refusals, self._forced)
+        blocking = blocking_refusals(plan.refusals, self.forced)
         if blocking:
             names = [refusal.name for refusal in blocking if refusal.forceable]
             force = f"; to override: {' '.join(f'--force {name}' for name in dict.fromkeys(names))}" if names else ""

@@ -172,7 +172,13 @@ class SuiteRunner:
     def _scenario_runner(self) -> ScenarioRunner:
         """Return a new runner, since the cluster is reconnected after an API outage."""
         return ScenarioRunner(
-            self._file, self._cluster, SystemClock(), self._reporter, predictor=self._predictor, forced=self._forced
+            self._config,
+            self._file,
+            self._cluster,
+            SystemClock(),
+            self._reporter,
+            predictor=self._predictor,
+            forced=self._forced,
         )
 
     def plan(
@@ -185,7 +191,8 @@ class SuiteRunner:
         plans, skipped = [], []
         for entry, scenario in scenarios:
             try:
-                plans.append(DrillPreview(self._scenario_runner().plan(entry.name, scenario), self._forced))
+                runner = self._scenario_runner()
+                plans.append(DrillPreview(runner.plan(entry.name, scenario), runner.forced))
             except PreflightFailed as error:
                 if len(scenarios) == 1:
                     raise

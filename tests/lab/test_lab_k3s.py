@@ -118,3 +118,14 @@ def test_file_that_is_not_k3s_is_refused_before_the_lab_is_created(
     fake.write_bytes(b"\x7fELF and nothing else")
     result = lab_user.run("up", "--agents", "0", "--k3s", str(fake), name=name, expect=16)
     assert "is not k3s" in result.err
+
+
+def test_lab_whose_k3s_keeps_exiting_is_kept_and_can_be_resumed_or_removed(lab_user: LabUser, tmp_path: Path) -> None:
+    broken = tmp_path / "k3s"
+    broken.write_text('#!/bin/sh\n[ "$1" = --version ] && echo "k3s version v1.34.4+k3s1"\n', encoding="utf-8")
+    name = f"{lab_user.prefix}-broken"
+    failed = lab_user.run("up", "--agents", "0", "--k3s", str(broken), name=name, expect=1)
+    assert f"hint: run the same command again to resume; to start over: drkit lab down --name {name}" in failed.err
+    next_steps = lab_user.run("status", name=name).out.partition("next: resume it")[2]
+    assert next_steps.endswith(f"  drkit lab up --name {name}\n  drkit lab down --name {name}\n")
+    assert lab_user.run("down", "--json", name=name).json()["removed"] > 0

@@ -211,13 +211,14 @@ def test_concurrent_drill_is_refused_and_the_first_continues(cluster: DrillClust
     assert finish(first).status == INTERRUPTED
 
 
-def test_plan_of_a_refused_drill_is_not_ready_unless_forced(cluster: DrillCluster) -> None:
+@pytest.mark.parametrize("force", ["backup-age", "all"])
+def test_plan_of_a_refused_drill_is_not_ready_unless_forced(cluster: DrillCluster, force: str) -> None:
     cluster.write_scenario()
     plan = ["drill", "run", "page-lost", "--plan", "--config", str(cluster.directory / "drkit.yaml")]
     refused = CliRunner().invoke(app, plan)
     lines = refused.stdout.splitlines()
     assert (refused.exit_code, {lines[0], lines[-1]}) == (REFUSED, {"NOT READY: page-lost would be refused"})
     assert "\nrefused, backup-age: " in refused.stdout
-    forced = CliRunner().invoke(app, [*plan, "--force", "backup-age"])
+    forced = CliRunner().invoke(app, [*plan, "--force", force])
     assert (forced.exit_code, "NOT READY" in forced.stdout, "\nrefused, " in forced.stdout) == (0, False, False)
     assert "\nforced, backup-age: " in forced.stdout
