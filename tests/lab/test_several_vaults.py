@@ -57,7 +57,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
     site.run("backup")
     shutil.rmtree(site.path / "offsite")
     result = site.run("backup", expect=3)
-    assert "sealed, incomplete in vault offsite" in result.out
+    assert "sealed with a signature, incomplete in vault offsite" in result.out
     assert "database/shop in vault offsite: " in result.err
     assert result.err.count("no longer exists") == 1
     assert not (site.path / "offsite").exists()
