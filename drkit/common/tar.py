@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 _BLOCK = tarfile.BLOCKSIZE
-_CHUNK_SIZE = 256 * 1024
+_CHUNK_SIZE = 1024 * 1024
 _MAX_HEADER_BYTES = 64 * 1024
 """The limit for long names and extended headers. A Linux path has at most 4096 bytes."""
 _END = bytes(_BLOCK)
@@ -65,8 +65,8 @@ class TarEntry:
 class EntryReader:
     """The content of the current entry. Unread bytes are skipped."""
 
-    def __init__(self, read_exactly: Callable[[int], bytes], size: int) -> None:
-        self._read_exactly = read_exactly
+    def __init__(self, source: TarInput, size: int) -> None:
+        self._source = source
         self._remaining = size
         self._padding = -size % _BLOCK
 
@@ -76,7 +76,8 @@ class EntryReader:
         Raises:
             VerificationFailed: the archive is truncated.
         """
-        block = self._read_exactly(min(size, self._remaining, _CHUNK_SIZE))
+        size = min(size, self._remaining, _CHUNK_SIZE)
+        block = _read_some(self._source, size) if size else b""
         self._remaining -= len(block)
         return block
 
@@ -94,7 +95,7 @@ class EntryReader:
         """Skip the rest of the entry and its padding."""
         while self.read(_CHUNK_SIZE):
             pass
-        self._read_exactly(self._padding)
+        _read_exactly(self._source, self._padding)
 
 
 def read_tar(source: TarInput) -> Iterator[tuple[TarEntry, EntryReader]]:
@@ -113,7 +114,7 @@ class _TarParser:
 
     def entries(self) -> Iterator[tuple[TarEntry, EntryReader]]:
         while (entry := self._next_entry()) is not None:
-            content = EntryReader(self._read_exactly, entry.size)
+            content = EntryReader(self._source, entry.size)
             if entry.name:  # "./", which tar writes for the directory that it was started in
                 if entry.name in self._names:
                     raise VerificationFailed(f"the archive contains {entry.name!r} twice")
@@ -144,7 +145,7 @@ class _TarParser:
                     return _build_entry(header, extended)
 
     def _read_header(self) -> tarfile.TarInfo | None:
-        block = self._read_exactly(_BLOCK)
+        block = _read_exactly(self._source, _BLOCK)
         if block == _END:
             return None
         try:
@@ -155,7 +156,7 @@ class _TarParser:
     def _read_extension(self, size: int) -> bytes:
         if not 0 <= size <= _MAX_HEADER_BYTES:
             raise VerificationFailed(f"the archive has a header of {size} bytes")
-        content = EntryReader(self._read_exactly, size)
+        content = EntryReader(self._source, size)
         text = content.read_all(size)
         content.skip()
         return text
@@ -163,14 +164,18 @@ class _TarParser:
     def _read_text(self, size: int) -> str:
         return self._read_extension(size).rstrip(b"\0").decode("utf-8", "surrogateescape")
 
-    def _read_exactly(self, size: int) -> bytes:
-        block = self._source.read(size) if size else b""
-        while len(block) < size:
-            more = self._source.read(size - len(block))
-            if not more:
-                raise VerificationFailed("the archive is truncated")
-            block += more
+
+def _read_some(source: TarInput, size: int) -> bytes:
+    if block := source.read(size):
         return block
+    raise VerificationFailed("the archive is truncated")
+
+
+def _read_exactly(source: TarInput, size: int) -> bytes:
+    block = b""
+    while len(block) < size:
+        block += _read_some(source, size - len(block))
+    return block
 
 
 def _parse_pax_records(text: bytes) -> dict[str, str]:

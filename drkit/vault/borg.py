@@ -11,7 +11,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -131,7 +131,8 @@ class BorgVault:
 
     def connect_in_background(self) -> None:
         if self._ssh is not None:
-            self._ssh.connect_in_background()
+            with suppress(FileNotFoundError):  # ssh is missing, which matters only once this vault is used
+                self._ssh.connect()
 
     def disconnect(self) -> None:
         """Close the shared SSH connection now instead of at exit. Call this after the vault's last use."""
@@ -169,10 +170,7 @@ class BorgVault:
     def prepare(self, name: str, *, file_name: str) -> None:
         """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
         if self._ssh is not None and name not in self._prepared:
-            shell, delay = self._ssh.delayed_shell()
-            self._prepared[name] = self._start_creation(name, file_name, "", shell, delay)
-            self._ssh.shell()  # returns when the shared connection is up or has failed
-            delay.advance()
+            self._prepared[name] = self._start_creation(name, file_name, "", self._ssh.new_delay())
 
     def store(
         self,
@@ -189,7 +187,7 @@ class BorgVault:
             creation.close()
             creation = None
         if creation is None:
-            creation = self._start_creation(name, file_name, comment, None, None)
+            creation = self._start_creation(name, file_name, comment, None)
         try:
             transfer, stdout = creation.feed(stream, progress, self.repository.lock_wait)
         except errors.VaultConnectionLost as stall:
@@ -210,9 +208,7 @@ class BorgVault:
             archive, transfer.size, transfer.sha256, int(result["archive"]["stats"]["deduplicated_size"])
         )
 
-    def _start_creation(
-        self, name: str, file_name: str, comment: str, shell: str | None, delay: SshDelay | None
-    ) -> ArchiveCreation:
+    def _start_creation(self, name: str, file_name: str, comment: str, delay: SshDelay | None) -> ArchiveCreation:
         argv = borg_command.create_archive(
             self.repository,
             name,
@@ -223,7 +219,7 @@ class BorgVault:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             try:
-                borg, stderr = self._start(argv, stdin=theirs.fileno(), shell=shell)
+                borg, stderr = self._start(argv, stdin=theirs.fileno(), delay=delay)
             except BaseException:
                 ours.close()
                 if delay is not None:
@@ -316,25 +312,20 @@ class BorgVault:
         finally:
             os.close(pipe)
 
-    def _shell(self) -> str:
-        return "ssh" if self._ssh is None else self._ssh.shell()
-
     @contextmanager
-    def _environment(self, shell: str | None = None) -> Iterator[tuple[dict[str, str], int]]:
+    def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], int]]:
         """Yield Borg's environment and the file descriptor from which it reads the passphrase."""
+        shell = "ssh" if self._ssh is None else self._ssh.shell(delay)
         secret = _secret_pipe(self._passphrase)
         try:
-            yield (
-                borg_command.environment(process.clean_environment(), shell or self._shell(), self.paths, secret),
-                secret,
-            )
+            yield borg_command.environment(process.clean_environment(), shell, self.paths, secret), secret
         finally:
             os.close(secret)
 
     def _start(
-        self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, shell: str | None = None
+        self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, delay: SshDelay | None = None
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
-        with self._environment(shell) as (env, secret):
+        with self._environment(delay) as (env, secret):
             borg = process.spawn([self._borg, *arguments], env=env, pass_fds=[secret], stdin=stdin)
         assert borg.stderr is not None  # noqa: S101 - spawn's default is a pipe
         return borg, process.TailReader(borg.stderr)

@@ -28,7 +28,7 @@ _EXIT_SECONDS = 600.0
 
 
 class SshDelay:
-    """The FIFO through which drkit sends two signals to ``drkit.vault.delayed_ssh``."""
+    """The FIFO through which drkit tells ``drkit.vault.ssh_wrapper`` to pass on Borg's requests."""
 
     def __init__(self, directory: Path, number: int) -> None:
         self.path = directory / f"hold-{number}"
@@ -36,8 +36,8 @@ class SshDelay:
         # O_RDWR, so that open() does not block and an early signal stays buffered until it is read.
         self._fifo = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
 
-    def advance(self) -> None:
-        """Send the next signal. The first starts ssh; the second releases Borg's requests."""
+    def release(self) -> None:
+        """Let Borg's requests pass."""
         os.write(self._fifo, b"!")
 
     def close(self) -> None:
@@ -86,7 +86,7 @@ class ArchiveCreation:
         with suppress(ConnectionError):
             socket.send_fds(self._control, [b"fd"], [stream.fileno()])
         if self._delay is not None:
-            self._delay.advance()
+            self._delay.release()
         transfer = self._await_transfer(stream, progress, lock_wait)
         ready, _, _ = select.select([self._stdout], [], [], STALL_SECONDS)
         stdout = self._stdout.read() if ready else b""

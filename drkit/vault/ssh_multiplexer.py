@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import atexit
+import fcntl
 import itertools
 import shlex
 import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import gettempdir
 from typing import TYPE_CHECKING
@@ -17,7 +18,7 @@ from urllib.parse import urlsplit
 
 from drkit.common import process
 from drkit.common.state import workspace
-from drkit.vault import borg_command, delayed_ssh
+from drkit.vault import borg_command, ssh_wrapper
 from drkit.vault.borg_create import SshDelay
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 _SSH_FAILED = 255
 """ssh's own exit status, as opposed to that of what it ran (ssh, "EXIT STATUS")."""
 _SOCKET = "ssh"
+_CONNECTING = "connecting"
 _MAX_SOCKET_PATH = 90
 """Unix socket paths are limited to 108 bytes, and ssh appends a temporary suffix."""
 
@@ -40,32 +42,35 @@ class Multiplexer:
         self._target = [*(["-p", str(parts.port)] if parts.port else []), target]
         self._base_command = borg_command.remote_shell(ssh)
         self._lock = threading.Lock()
-        self._directory_lock = threading.Lock()
         self._master: subprocess.Popen[bytes] | None = None
-        self._socket: Path | None = None
         self._cleanup = ExitStack()
         self._directory: Path | None = None
         self._fifo_numbers = itertools.count(1)
 
-    def shell(self) -> str:
-        """Return the SSH command for Borg. The first call opens the shared connection."""
+    def connect(self) -> Path:
+        """Start opening the shared connection unless that has happened, and return the directory of its socket."""
         with self._lock:
+            if self._directory is None:
+                self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
+                atexit.register(self.close)
             if self._master is None:
-                self._start()
-            if self._master is None or self._master.poll() is not None or self._socket is None:
-                return self._base_command
-            return self._shared_command(self._socket)
+                self._start_master(self._directory)
+            return self._directory
 
-    def delayed_shell(self) -> tuple[str, SshDelay]:
-        """Return a delayed SSH command and its control, without waiting for the shared connection.
+    def shell(self, delay: SshDelay | None = None) -> str:
+        """Return an SSH command that first waits for the shared connection; see ``drkit.vault.ssh_wrapper``.
 
-        If that connection fails, ssh opens its own (ssh_config, ControlPath) and reports the error.
+        If that connection has failed, ssh opens its own (ssh_config, ControlPath) and reports the error.
         """
-        with self._directory_lock:
-            directory = self._workspace()
-            delay = SshDelay(directory, next(self._fifo_numbers))
-        wrapper = shlex.join([sys.executable, "-I", "-S", delayed_ssh.__file__, str(delay.path)])
-        return f"{wrapper} {self._shared_command(directory / _SOCKET)}", delay
+        directory = self.connect()
+        files = [str(directory / _CONNECTING), str(delay.path) if delay else ""]
+        wrapper = shlex.join([sys.executable, "-I", "-S", ssh_wrapper.__file__, *files])
+        shared = "" if self._master is None else f" -o {shlex.quote(f'ControlPath={directory / _SOCKET}')}"
+        return f"{wrapper} {self._base_command}{shared}"
+
+    def new_delay(self) -> SshDelay:
+        """Return a control that holds back the requests of one Borg process. The caller must ``close`` it."""
+        return SshDelay(self.connect(), next(self._fifo_numbers))
 
     def connection_error(self) -> str:
         """Try a new connection and return ssh's error, or an empty string on success.
@@ -79,35 +84,25 @@ class Multiplexer:
             return ""
         return result.stderr if result.status == _SSH_FAILED else ""
 
-    def connect_in_background(self) -> None:
-        threading.Thread(target=self._connect, name="connect", daemon=True).start()
-
-    def _connect(self) -> None:
-        with suppress(RuntimeError, KeyboardInterrupt):  # drkit is shutting down
-            self.shell()
-
-    def _start(self) -> None:
-        with self._directory_lock:
-            socket = self._workspace() / _SOCKET
+    def _start_master(self, directory: Path) -> None:
+        socket = directory / _SOCKET
+        if len(str(socket)) >= _MAX_SOCKET_PATH:
+            return
         argv = [*shlex.split(self._base_command), "-M", "-N", "-S", str(socket), *self._target]
         # Errors are discarded here, because the unshared connection that is tried next reports them.
-        self._master = process.spawn(
+        self._master = master = process.spawn(
             argv, env=process.clean_environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
-        deadline = time.monotonic() + borg_command.CONNECT_SECONDS
-        while not socket.exists() and self._master.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.005)  # the socket is the only sign that ssh is ready
-        if socket.exists() and len(str(socket)) < _MAX_SOCKET_PATH:
-            self._socket = socket
+        connecting = (directory / _CONNECTING).open("wb")
+        fcntl.flock(connecting, fcntl.LOCK_EX)
 
-    def _shared_command(self, socket: Path) -> str:
-        return f"{self._base_command} -o {shlex.quote(f'ControlPath={socket}')}"
+        def unlock_when_done() -> None:
+            deadline = time.monotonic() + borg_command.CONNECT_SECONDS
+            with connecting:
+                while not socket.exists() and master.poll() is None and time.monotonic() < deadline:
+                    time.sleep(0.005)  # the socket is the only sign that ssh is ready
 
-    def _workspace(self) -> Path:
-        if self._directory is None:
-            self._directory = self._cleanup.enter_context(workspace(Path(gettempdir())))
-            atexit.register(self.close)
-        return self._directory
+        threading.Thread(target=unlock_when_done, name="connect", daemon=True).start()
 
     def close(self) -> None:
         """Close the connection, or cancel the attempt to open it."""
