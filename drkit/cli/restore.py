@@ -165,6 +165,8 @@ def restore(
             run_table_restore(planner, request, table_request, to=to, as_json=as_json)
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
+    if not (to or into or reap):
+        raise restore_options.missing_target_error(load_config(find_config(config_file)))
     if reap:
         from drkit.cli.restore_command import run_reap
 

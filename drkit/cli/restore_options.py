@@ -42,7 +42,7 @@ def reject_conflicts(
     one_volume = re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only))
     conflicts = {
         "--reap can only be combined with --to": reap and (restores or destroy),
-        "expected either --to TARGET or --into DIR": not reap and bool(to) == bool(into),
+        "expected either --to TARGET or --into DIR": to and into,
         "--point and --at cannot be combined": request.point != LATEST and request.at,
         "--resume continues the interrupted plan; omit the options that would change it": resume and changes_plan,
         "--into only extracts archives; omit the cluster options": into and for_cluster,
@@ -57,6 +57,12 @@ def reject_conflicts(
     for message, applies in conflicts.items():
         if applies:
             raise UsageError(message)
+
+
+def missing_target_error(config: Config) -> UsageError:
+    """Return the error for a restore with neither ``--to`` nor ``--into``."""
+    targets = ", ".join(config.clusters) or "none; add one under clusters in drkit.yaml"
+    return UsageError("expected either --to TARGET or --into DIR", f"configured targets: {targets}")
 
 
 def parse_restore_time(text: str) -> datetime | None:

@@ -175,6 +175,9 @@ class EscrowFacts:
     """The bundle's path, while it is still on the same disk as the keys."""
     error: str = ""
     """Why the bundle could not be compared with the keys."""
+    _: KW_ONLY
+    has_recipients: bool = True
+    """Whether the configuration names a public key to encrypt a bundle to."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -382,7 +385,7 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
         return None
     last = export_bundle.read_export_record(config.cluster.name)
     if last is None:
-        return EscrowFacts(None)
+        return EscrowFacts(None, has_recipients=bool(config.escrow.recipients))
     try:
         newer = export_bundle.outdated_items(last, collect_local_key_material(config, config_text))
     except ConfigurationError as error:

@@ -233,7 +233,8 @@ def encrypt(plaintext: bytes, recipients: Sequence[str]) -> str:
         raise ConfigurationError(
             "drkit.yaml has no escrow.recipients to encrypt the bundle to",
             "create a key pair: ssh-keygen -q -t ed25519 -N '' -f escrow-key\n"
-            'then put the line of escrow-key.pub below escrow: in drkit.yaml, as recipients: ["ssh-ed25519 AAAA…"]',
+            "then add or replace this section in drkit.yaml, with the line of escrow-key.pub:\n"
+            '  escrow: {recipients: ["ssh-ed25519 AAAA…"]}',
         )
     parsed = [_parse_recipient(index, text) for index, text in enumerate(recipients)]
     return pyrage.encrypt(plaintext, parsed, armored=True).decode()

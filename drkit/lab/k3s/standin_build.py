@@ -199,7 +199,6 @@ def compile_module(
     ):
         if all(path.exists() for path in programs.values()):
             return programs
-        started = time.monotonic()
         report(f"compiling {', '.join(programs)}; this takes a few minutes and is cached")
         with workspace(_program_cache()) as directory:
             source = directory / "source"
@@ -209,7 +208,7 @@ def compile_module(
             _run_build(module, _prepare_build(module, source, report, base_image), source, report)
             for name, path in programs.items():
                 (source / "out" / name).replace(path)
-        report(f"built {module.name} in {time.monotonic() - started:.0f} s")
+        report(f"built {module.name}")
     return programs
 
 

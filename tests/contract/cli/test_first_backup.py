@@ -79,7 +79,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
 
     status = drkit("status", expect=24).stdout
     assert "no backup" not in status
-    for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running"):
+    for risk in ("AT RISK", "on this machine's own disk", "no scheduler is running", "set escrow.recipients"):
         assert risk in status
     site.config.write_text(site.config.read_text().replace("#   spare", "  spare"))
     monkeypatch.setenv("SPARE_DSN", site.postgres.address(target := absent_database()))
@@ -88,6 +88,7 @@ def test_questions_lead_to_a_verified_backup_that_is_not_called_safe(
     assert restored.stdout.endswith("; row counts match the backup\n")
     assert "(test restore)" in drkit("points").stdout
     assert "did you mean --to spare?" in drkit("restore", "--to", "spar", expect=4).stderr
+    assert "configured targets: spare" in drkit("restore", "--plan", expect=2).stderr
     unprefixed = drkit("restore", "--to", "spare", "--only", small_database, expect=15)
     assert f"did you mean --only database/{small_database}?" in unprefixed.stderr
     with site.connect(target) as connection:
