@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import typer
 
 from drkit.backup.sources.from_config import read_dsn
-from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, show_json
-from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, confirm_takeover, list_backups
+from drkit.cli.common import CommandSetup, is_verbose, print_lines, reporter, require_cluster_name, show_json
+from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, list_backups
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.clock import SystemClock
@@ -40,9 +40,10 @@ from drkit.restore.engine.attempt import VaultFallback, execute_plan, running_re
 from drkit.restore.engine.report_output import report_path, save_report
 from drkit.restore.engine.step_graph import ResumeDetails, parse_plan
 from drkit.restore.extract_files import extract_sources
+from drkit.restore.fencing import FENCE, require_replaceable, takeover_consequence
 from drkit.restore.nodes.provision import resources_for_plan
 from drkit.restore.nodes.server_access import TargetMachines, planned_nodes
-from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, FENCE, RESUME_WORKLOADS
+from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, RESUME_WORKLOADS
 from drkit.restore.plan.database_plan import match_database, owner_code_warnings
 from drkit.restore.plan.planner import RestorePlanner, select_sources
 from drkit.restore.request import LATEST, RestoreRequest
@@ -215,8 +216,10 @@ class RestoreCommand:
                 _require_volume_backups(plan)
         confirm_overwrite(self._setup.config, plan, confirmation=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
-            confirm_takeover(self._setup.config, request, confirmation=self._confirm)
-            self._confirm = self._setup.config.cluster.name
+            config = self._setup.config
+            if consequence := takeover_consequence(request, [health.url for health in config.health]):
+                require_cluster_name(config.cluster.name, confirmation=self._confirm, consequence=consequence)
+            self._confirm = config.cluster.name
         return plan, selected
 
     def _run(
@@ -243,8 +246,7 @@ class RestoreCommand:
                 "--mode, --namespace, --replace, --old-is-dead, --switch-off, --volumes, --rehearsal:"
                 f" {self._to} has only databases, so these options do not apply"
             )
-        if request.replace and not self._target().creates_servers:
-            raise UsageError(f"--replace: target {self._to} uses existing servers, which keep their names")
+        require_replaceable(request, self._to, self._target())
 
     def create_planner(self, request: RestoreRequest) -> RestorePlanner:
         setup = self._setup

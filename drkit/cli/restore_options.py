@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from drkit.cli.common import reporter, require_cluster_name
 from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
 from drkit.common.config.time_formats import parse_duration
-from drkit.common.errors import DrkitError, TargetNotEmpty, UsageError
+from drkit.common.errors import DrkitError, UsageError
 from drkit.points.missing_archives import missing_points, read_all_recorded_archives
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
 
@@ -144,34 +144,6 @@ def confirm_overwrite(config: Config, plan: RestorePlan, *, confirmation: str) -
     if sources and not plan.request.is_rehearsal:
         consequence = f"the backup of {', '.join(sources)} overwrites the current data on {plan.target}"
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
-
-
-def confirm_takeover(config: Config, request: RestoreRequest, *, confirmation: str) -> None:
-    """Require the cluster's name for options that power off the old cluster, or ignore that it answers.
-
-    Raises:
-        TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.
-        UsageError: the name is missing or wrong.
-    """
-    urls = [health.url for health in config.health] if request.replace or request.old_is_dead else []
-    from drkit.restore import old_cluster
-
-    serving = ", ".join(map(str, old_cluster.probe_health_urls(urls)))
-    if serving and not (request.switch_off or request.old_is_dead):
-        raise TargetNotEmpty(
-            f"--replace would power off a cluster that serves its users: {serving} answers; nothing was changed",
-            "to test a restore beside it, use --rehearsal 4h instead; to give it up, add --switch-off",
-        )
-    if request.replace:
-        action = "--replace powers off the old servers before anything is restored"
-    elif request.switch_off:
-        action = "--switch-off powers off the old servers once the data is restored"
-    elif serving:
-        action = f"--old-is-dead moves traffic to the new cluster although {serving} answers"
-    else:
-        return
-    consequence = f"{action}; data written since the backup will be missing from the new cluster"
-    require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
 def list_backups(setup: CommandSetup, request: RestoreRequest) -> tuple[Catalog, bool]:

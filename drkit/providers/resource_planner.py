@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
-from drkit.providers.hetzner import project
+from drkit.providers.hetzner import old_servers, project
+from drkit.providers.hetzner.shared_resources import describe_network
 from drkit.providers.provider import (
     AGENT,
     SERVER,
@@ -21,7 +22,6 @@ from drkit.providers.provider import (
     DesiredNetwork,
     DesiredResources,
     DesiredServer,
-    OldServer,
     ServerFallback,
     SshKey,
 )
@@ -54,14 +54,11 @@ def parse_network(raw: Raw) -> DesiredNetwork:
     """Convert an API document into a desired network."""
     from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
 
-    subnets = [NetworkSubnet.from_dict(subnet) for subnet in raw.get("subnets", ())]
-    return DesiredNetwork(
-        name=raw["name"],
-        ip_range=raw["ip_range"],
-        subnets=tuple(subnet for subnet in subnets if subnet.type != "vswitch"),
-        routes=tuple(NetworkRoute.from_dict(route) for route in raw.get("routes", ())),
-        vswitches=tuple(subnet for subnet in subnets if subnet.type == "vswitch"),
+    subnets, routes = (
+        map(NetworkSubnet.from_dict, raw.get("subnets", ())),
+        map(NetworkRoute.from_dict, raw.get("routes", ())),
     )
+    return describe_network(raw["name"], raw["ip_range"], list(subnets), list(routes))
 
 
 def parse_firewall(raw: Raw) -> DesiredFirewall:
@@ -87,14 +84,8 @@ def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, 
         private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
         public=bool((raw.get("public_net") or {}).get("enabled", True)),
         managed_by_cluster=_CLOUD_CONTROLLER_LABEL in (raw.get("labels") or {}),
-        ipv6=any(target_ipv6(target) for target in raw.get("targets", ())),
+        ipv6=any(project.target_ipv6(target) for target in raw.get("targets", ())),
     )
-
-
-def target_ipv6(target: Raw) -> str:
-    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
-    address: str = (target.get("server") or {}).get("ip") or ""
-    return address if ":" in address else ""
 
 
 def _service_body(raw: Raw) -> Raw:
@@ -192,7 +183,10 @@ class _ResourcePlanner:
             alternatives=tuple(
                 ServerFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
             ),
-            old_servers=self._old_servers(),
+            old_servers=old_servers.select_old_servers(
+                {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._kube_nodes},
+                {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())},
+            ),
             replace=self._replace,
             volumes=tuple(volume["id"] for volume in self._recorded.get("volumes", ())),
             old_resources=tuple(
@@ -202,18 +196,6 @@ class _ResourcePlanner:
                 if "id" in resource
             ),
         )
-
-    def _old_servers(self) -> tuple[OldServer, ...]:
-        """Return an old server for each node, matched by name.
-
-        Nodes report their own addresses. Matching by address would let a compromised node have any server in the
-        project powered off.
-        """
-        ids = {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())}
-        if not self._kube_nodes:  # the backup selected the servers by their configured names
-            return tuple(OldServer(name, server_id) for name, server_id in ids.items())
-        node_addresses = ((str(node["name"]), frozenset(self._node_addresses(node))) for node in self._kube_nodes)
-        return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in node_addresses)
 
     def _node_addresses(self, node: Raw) -> set[str]:
         """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""

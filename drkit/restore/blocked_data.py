@@ -10,6 +10,7 @@ from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.redaction import mask
 from drkit.restore.context import retry_command
 from drkit.restore.engine.step_graph import DatabaseDetails
+from drkit.restore.fencing import powers_off_after_loading
 from drkit.restore.plan import cluster_plan, database_plan
 
 if TYPE_CHECKING:
@@ -43,8 +44,7 @@ def may_omit_data(request: RestoreRequest, call: StepCall, *, refused: bool) -> 
     """
     # On the first run, --accept-data-loss is about the volumes that the plan names, not about this failure.
     is_accepted = request.accept_data_loss and call.is_retry
-    would_switch_off = request.switch_off and not request.replace
-    return is_accepted or (refused and not request.strict and not would_switch_off)
+    return is_accepted or (refused and not request.strict and not powers_off_after_loading(request))
 
 
 def create_or_omit_cluster(

@@ -1,4 +1,4 @@
-"""The options of ``drkit restore``, and the effect of each safety option."""
+"""The options of ``drkit restore``."""
 
 from __future__ import annotations
 
@@ -15,16 +15,12 @@ class RestoreRequest:
     """The options of a restore. The plan carries this value to the steps, the journal and the report.
 
     Without ``replace``, ``switch_off`` or ``old_is_dead``, a restore refuses to start unless the old cluster is shown
-    to be dead. These options take effect in the ``fence`` step (``drkit.restore.traffic_cutover``).
+    to be dead. ``drkit.restore.fencing`` has all decisions that depend on these three.
 
     Attributes:
-        replace: power off every server of the old cluster *first*, after the preflight checks and before anything is
-            created, and give their names to the new servers. The old servers are renamed, never deleted. The user must
-            type the cluster's name, and add ``switch_off`` or ``old_is_dead`` if a health URL still answers.
-        switch_off: power off the old servers *last*: after the data is restored and verified, before workloads resume.
-        old_is_dead: skip the preflight check of the old cluster, and the ``fence`` step. If a health URL still
-            answers, the user must type the cluster's name. With ``replace``, an old server is
-            still powered off when its name is taken.
+        replace: power off the old servers first, and give their names to the new ones.
+        switch_off: power off the old servers last, once the data is restored and verified.
+        old_is_dead: neither check nor fence the old cluster.
         point: a recovery point id, or ``latest``.
         at: use the newest backup of each source at or before this time.
         only: source kinds and names. Entries that start with ``manifests/`` select individual objects.

@@ -21,10 +21,10 @@ from drkit.restore import old_cluster
 from drkit.restore.cluster_restore import find_existing_api_host
 from drkit.restore.engine import journal
 from drkit.restore.engine.attempt import lock_target
+from drkit.restore.fencing import FENCE
 from drkit.restore.nodes.cluster_api import open_api_access
 from drkit.restore.nodes.server_access import target_ssh_settings
 from drkit.restore.objects.isolation import reap_namespaces
-from drkit.restore.plan import cluster_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -174,7 +174,7 @@ def _signs_of_use(
     addresses = frozenset[str]().union(*servers.values())
     for answer in old_cluster.probe_health_urls(health.url for health in config.health):
         # Once the old cluster is fenced, an answer from a load balancer or CDN comes from this one.
-        if answer.address in addresses or cluster_plan.FENCE in history.results:
+        if answer.address in addresses or FENCE in history.results:
             yield f"{answer} answers"
     started = point_time(restore_id.upper())
     sources = {f"server-files/{name}" for name in servers}

@@ -1,4 +1,4 @@
-"""The idempotent plan actions that move traffic: ``fence``, ``balancer``, ``health`` and ``dns``."""
+"""The idempotent plan actions that move traffic once the old cluster is fenced: ``balancer``, ``health``, ``dns``."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
 from drkit.common.config.sections import DnsName
-from drkit.common.errors import PreflightFailed, ProviderFailed, RestoreFailed
+from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.providers.provider import HEALTHY, DnsRecordSet
-from drkit.restore import old_cluster
+from drkit.restore import fencing, old_cluster
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_graph import DnsDetails
 from drkit.restore.nodes.node_replacement import ip_family
@@ -46,44 +46,11 @@ class CutoverSteps:
     def actions(self) -> Mapping[str, StepAction]:
         """Return the actions by name."""
         return {
-            cluster_plan.FENCE: StepAction(self.fence, always_run=True),
+            fencing.FENCE: StepAction(self._infra.fence.run, always_run=True),
             cluster_plan.BALANCER: StepAction(self.balancer),
             cluster_plan.REATTACH: StepAction(lambda _: self._infra.provider.take_over_volumes(self._infra.desired)),
             cluster_plan.HEALTH: StepAction(self.health),
             cluster_plan.DNS: StepAction(self.dns),
-        }
-
-    def fence(self, call: StepCall) -> dict[str, Any]:
-        """Ensure that the old cluster is off. Even without traffic, it would keep running jobs and backups.
-
-        ``RestoreRequest`` explains how ``--replace``, ``--switch-off`` and ``--old-is-dead`` affect this step.
-
-        The old servers are the machines of all nodes in the backup, including agents. The provider cuts their power,
-        removes them from the load balancer and detaches their volumes; it deletes nothing. This is the first step with
-        ``--replace``. Otherwise it follows the verification of the data, and a live cluster needs ``--switch-off``.
-
-        Raises:
-            PreflightFailed: the old cluster is alive and cannot be powered off, or its state is unknown.
-            ProviderFailed: powering off a server failed.
-        """
-        infra = self._infra
-        if infra.request.old_is_dead:
-            call.note("the old cluster was not checked or fenced (--old-is-dead)")
-            return {"old_is_dead": True}
-        # Check before powering anything off: partial fencing would leave users without any working cluster.
-        state = infra.require_fenceable(call.results)
-        try:
-            fenced = infra.provider.fence(infra.desired)
-        except ProviderFailed as error:
-            error.hint = f"{error.hint}; {old_cluster.OLD_IS_DEAD_HINT}" if error.hint else old_cluster.OLD_IS_DEAD_HINT
-            raise
-        responding = old_cluster.probe_endpoints(state.responding)
-        for endpoint in responding:
-            call.warn(f"{endpoint} still answers, although the provider reports it as powered off")
-        powered_off = [server.name for server in fenced if server.exists and server.off]
-        return {
-            "unresponsive": [str(endpoint) for endpoint in state.endpoints if endpoint not in responding],
-            "powered_off": powered_off,
         }
 
     def balancer(self, call: StepCall) -> dict[str, Any]:
@@ -94,7 +61,7 @@ class CutoverSteps:
             PreflightFailed: the old cluster is alive again.
         """
         infra = self._infra
-        infra.require_still_dead(call.results)
+        infra.fence.require_still_dead(call.results)
         load_balancer = infra.provider.ensure_load_balancer(infra.desired)
         for floating in infra.desired.floating_ips:
             # Hetzner routes the packets to the server, but its OS accepts them only if the address is configured.
@@ -149,7 +116,7 @@ class CutoverSteps:
             RestoreFailed: a configured DNS command failed.
             PreflightFailed: the old cluster is alive again.
         """
-        self._infra.require_still_dead(call.results)
+        self._infra.fence.require_still_dead(call.results)
         addresses = self._ingress_addresses(call)
         outcomes: dict[str, str] = {}
         commands = {entry.name: entry.command for entry in self._configured_names() if isinstance(entry, DnsName)}

@@ -16,8 +16,10 @@ from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.lab_provider import LabProvider
 from drkit.lab.topology import ContainerRole
 from drkit.providers import first_boot, naming
+from drkit.providers.hetzner.cloud_api import require_resource
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.hetzner.servers import public_addresses
 from drkit.providers.provider import HEALTHY, DnsRecordSet
 from drkit.providers.resource_planner import plan_resources
 from tests.contract.provider_suite import ProviderSuite
@@ -259,10 +261,10 @@ def test_additional_load_balancer_gets_its_own_container_and_address(
         ],
     }
     client = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), pause=0.1)._api
-    balancer, actions = client.create("load_balancers", "load_balancer", {**body, "labels": {}})
-    client.wait_for_actions(actions)
-    address = balancer["public_net"]["ipv4"]["ip"]
+    client.wait_for_actions([client.post_raw("/load_balancers", body)])
+    balancer = require_resource(client.client.load_balancers, str(body["name"]))
+    address = public_addresses(balancer)[0]
     assert address != private_lab["load_balancer"]["address"]
     until(lambda: containers.is_listening(address, 80))
-    client.delete(f"/load_balancers/{balancer['id']}")
+    client.delete(balancer)
     until(lambda: not containers.is_listening(address, 80))

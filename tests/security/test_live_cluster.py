@@ -59,9 +59,9 @@ def started_restore(api: HetznerStandIn, tmp_path: Path) -> Restore:
 def test_servers_missing_from_another_project_are_not_dead(api: HetznerStandIn, started_restore: Restore) -> None:
     """Only the project that the old servers were in can confirm that they are deleted."""
     with serve_api(MemoryBackend(), TOKEN) as other, pytest.raises(PreflightFailed, match="cannot determine"):
-        replace(started_restore.shared, provider=fast_provider(other)).require_fenceable({})
+        replace(started_restore.shared, provider=fast_provider(other)).fence.require_fenceable({})
     old_cluster.delete_resources(api, "servers")
-    started_restore.shared.require_fenceable({})
+    started_restore.shared.fence.require_fenceable({})
 
 
 @pytest.mark.parametrize("target_address", ["127.0.0.9", "203.0.113.6"], ids=["spare host", "reinstalled server"])
@@ -75,7 +75,7 @@ def test_a_timeout_without_a_route_is_not_death(started_restore: Restore, target
         topology={"nodes": [worker]},
     )
     with pytest.raises(PreflightFailed, match=f"cannot determine.*k3s-w1 at {UNROUTED}") as refused:
-        infrastructure.require_fenceable({})
+        infrastructure.fence.require_fenceable({})
     assert "--old-is-dead" in refused.value.hint
 
 
@@ -95,15 +95,16 @@ def test_only_gateway_errors_count_as_no_answer(api: HetznerStandIn, started_res
     """An application that reports an error is running. A load balancer without targets is not the cluster."""
     old_cluster.delete_resources(api, "servers")
     with website(500) as url, pytest.raises(PreflightFailed, match="not dead"):
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_fenceable({})
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable({})
     with website(503) as url:
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_fenceable({})
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable({})
 
 
 def test_a_server_that_is_powered_on_again_stops_the_dns_change(api: HetznerStandIn, started_restore: Restore) -> None:
     """Minutes pass between fencing and the DNS change, so the old cluster is checked again."""
-    cutover = CutoverSteps(with_options(started_restore.shared, switch_off=True))
-    started_restore.results["fence"] = cutover.fence(started_restore.call("fence"))
+    infra = with_options(started_restore.shared, switch_off=True)
+    cutover = CutoverSteps(infra)
+    started_restore.results["fence"] = infra.fence.run(started_restore.call("fence"))
     old_cluster.not_none(old_cluster.client(api).servers.get_by_name("k3s-w1")).power_on().wait_until_finished()
     before = old_cluster.project_state(api)
     with pytest.raises(PreflightFailed, match="k3s-w1: running"):
@@ -115,17 +116,19 @@ def test_the_new_cluster_is_not_mistaken_for_the_old_one(api: HetznerStandIn, st
     """The new cluster answers at its own addresses, and through a CDN once it has taken over the load balancer."""
     old_cluster.delete_resources(api, "servers")
     with website(address=started_restore.results["server k3s-w1"]["address"]) as url:
-        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).require_fenceable(started_restore.results)
+        reconfigured(started_restore.shared, health=[HealthUrl(url=url)]).fence.require_fenceable(
+            started_restore.results
+        )
     with website() as cdn:
         infrastructure = reconfigured(started_restore.shared, health=[HealthUrl(url=cdn)])
-        infrastructure.require_fenceable(
+        infrastructure.fence.require_fenceable(
             {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "adopted"}}
         )
         with pytest.raises(PreflightFailed, match="not dead"):
-            infrastructure.require_fenceable(
+            infrastructure.fence.require_fenceable(
                 {**started_restore.results, "balancer": {"addresses": ["127.0.0.8"], "outcome": "created"}}
             )
-        replace(infrastructure, started_steps=frozenset({"dns"})).require_fenceable(started_restore.results)
+        replace(infrastructure, started_steps=frozenset({"dns"})).fence.require_fenceable(started_restore.results)
 
 
 @pytest.mark.parametrize("jump", [True, False], ids=["jump host", "forwarded port"])

@@ -12,6 +12,7 @@ import shlex
 import tempfile
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,18 +21,20 @@ from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import ProviderFailed, VaultUnreachable
 from drkit.common.redaction import register_secret
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import parsing_responses
+from drkit.providers.hetzner.cloud_api import find_by_name, labels_of, parsing_responses, require_resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from hcloud.storage_boxes import BoundStorageBox, BoundStorageBoxSubaccount
+
+    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 PORT = 23
 HOST_KEY = "SHA256:XqONwb1S0zuj5A1CDxpOSuD2hnAArV1A3wKY7Z3sdgM"
 """The Ed25519 key of all Storage Boxes: https://docs.hetzner.com/storage/storage-box/general/#ssh-host-keys."""
-_BOXES, _DIRECTORY, _LABEL = "storage_boxes", "drkit", "drkit-init"
+_DIRECTORY, _LABEL = "drkit", "drkit-init"
 _TYPE = "bx11"
 """The smallest type. It can be enlarged in place."""
 _ACCESS = {"ssh_enabled": True, "reachable_externally": True}
@@ -72,39 +75,56 @@ def create_account(api: HetznerApi, name: str, cluster: str, cluster_location: s
         ) from error
 
 
-def _ensure_box(api: HetznerApi, name: str, location: str) -> RawResource:
-    box = api.find_by_name(_BOXES, name)
-    if box is None:
+def _ensure_box(api: HetznerApi, name: str, location: str) -> BoundStorageBox:
+    from hcloud.locations import Location
+    from hcloud.storage_box_types import StorageBoxType
+    from hcloud.storage_boxes import StorageBoxAccessSettings, StorageBoxSnapshotPlan
+
+    boxes, labels = api.client.storage_boxes, {_LABEL: "true"}
+    if find_by_name(boxes, name) is None:
         api.reporter.note(f"ordering Storage Box {name}: {_TYPE} in {location}")
-        order = {"name": name, "storage_box_type": _TYPE, "location": location, "labels": {_LABEL: "true"}}
-        box, actions = api.create(_BOXES, "storage_box", {**order, "password": _password(), "access_settings": _ACCESS})
-        api.wait_for_actions(actions)
-    path = f"/{_BOXES}/{box['id']}"
-    api.wait_until(
-        "the Storage Box is not active", lambda: (api.get(path, "storage_box") or {}).get("status") != "initializing"
-    )
-    if _LABEL in box["labels"]:  # the settings of any other Storage Box are the user's
-        if not box["protection"]["delete"]:
-            api.run_action(f"{path}/actions/change_protection", {"delete": True})
-        if box["snapshot_plan"] is None:
-            api.run_action(f"{path}/actions/enable_snapshot_plan", _SNAPSHOT_PLAN)
+        order = partial(
+            boxes.create,
+            name=name,
+            labels=labels,
+            storage_box_type=StorageBoxType(name=_TYPE),
+            location=Location(name=location),
+            password=_password(),
+            access_settings=StorageBoxAccessSettings(**_ACCESS),
+        )
+        api.wait_for_actions(api.create(boxes, name, labels, order))
+    api.wait_until("the Storage Box is not active", lambda: require_resource(boxes, name).status != "initializing")
+    box = require_resource(boxes, name)
+    if _LABEL in labels_of(box):  # the settings of any other Storage Box are the user's
+        if not (box.protection and box.protection["delete"]):
+            api.run_action(partial(box.change_protection, delete=True))
+        if box.snapshot_plan is None:
+            api.run_action(partial(box.enable_snapshot_plan, StorageBoxSnapshotPlan(**_SNAPSHOT_PLAN)))
     return box
 
 
-def _ensure_subaccount(api: HetznerApi, box: RawResource, cluster: str) -> SubAccount:
-    path, owner, password = f"/{_BOXES}/{box['id']}/subaccounts", naming.short_id(cluster), _password()
+def _ensure_subaccount(api: HetznerApi, box: BoundStorageBox, cluster: str) -> SubAccount:
+    from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 
-    def existing() -> list[RawResource]:
-        return [account for account in api.list_unpaged(path, "subaccounts") if account["labels"].get(_LABEL) == owner]
+    owner, password = naming.short_id(cluster), _password()
+
+    def existing() -> list[BoundStorageBoxSubaccount]:
+        return [account for account in box.get_subaccount_all() if labels_of(account).get(_LABEL) == owner]
 
     if accounts := existing():
-        api.reporter.note(f"resetting the password of sub-account {accounts[0]['username']} to install the keys")
-        api.run_action(f"{path}/{accounts[0]['id']}/actions/reset_subaccount_password", {"password": password})
+        api.reporter.note(f"resetting the password of sub-account {accounts[0].username} to install the keys")
+        api.run_action(partial(accounts[0].reset_password, password))
     else:
-        order = {"home_directory": f"drkit-{owner}", "description": f"drkit {cluster}", "labels": {_LABEL: owner}}
-        api.run_action(path, {**order, "password": password, "access_settings": _ACCESS})
+        created = box.create_subaccount(
+            home_directory=f"drkit-{owner}",
+            description=f"drkit {cluster}",
+            labels={_LABEL: owner},
+            password=password,
+            access_settings=StorageBoxSubaccountAccessSettings(**_ACCESS),
+        )
+        api.wait_for_actions([created.action])
         accounts = existing()
-    return SubAccount(user=accounts[0]["username"], host=accounts[0]["server"], password=password)
+    return SubAccount(user=str(accounts[0].username), host=str(accounts[0].server), password=password)
 
 
 def _password() -> str:

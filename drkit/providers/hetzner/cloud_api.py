@@ -1,8 +1,8 @@
 """A Hetzner Cloud API client on top of ``hcloud`` that retries transient errors and waits for actions.
 
-``HetznerApi.client`` gives hcloud's models. Raw documents serve where the same code also reads a backup (servers,
-networks, firewalls), and where the models drop a field that drkit needs: the IPv6 address of a load balancer target,
-the ``assignee`` of a volume, ``deleted`` of an image. See https://docs.hetzner.cloud/ for errors, actions and labels.
+``HetznerApi.client`` gives hcloud's models. Raw documents serve only for backups, and where the models drop a field
+that drkit needs: the IPv6 address of a load balancer target, the ``assignee`` of a volume, ``deleted`` of an image.
+See https://docs.hetzner.cloud/ for errors, actions and labels.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ import threading
 import time
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from drkit.common import process, progress
 from drkit.common.errors import ProviderFailed
+from drkit.providers import naming
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     import hcloud
     from hcloud.actions import BoundAction
@@ -42,7 +43,7 @@ _TRANSIENT_CODES = frozenset(
 _TRANSIENT_STATUSES = frozenset({408, 429, *range(500, 600)})
 """For responses without an API error code, such as those of a proxy."""
 
-_CREATED_BY_ACTIONS = frozenset({"servers", "load_balancers", "firewalls"})
+_CREATED_BY_ACTIONS = frozenset({"server", "load balancer", "firewall"})
 _PER_PAGE = 50
 _MAX_PAGES = 1000
 _REQUEST_SECONDS = 30.0
@@ -59,6 +60,62 @@ _HINTS = {
     "deprecated_api_endpoint": "Hetzner has removed this part of its API: upgrade drkit",
     LIMIT_EXCEEDED: "ask Hetzner for a higher limit (console: Limits), or delete unused resources; then --resume",
 }
+
+
+class HetznerResource(Protocol):
+    """Any of hcloud's bound models that has a name and labels."""
+
+    name: str | None
+    labels: dict[str, str] | None
+
+    def delete(self) -> object: ...
+
+
+_Model_co = TypeVar("_Model_co", covariant=True)
+
+
+class ResourceClient(Protocol[_Model_co]):
+    """hcloud's client for one kind of resource, such as ``client.servers``."""
+
+    def get_all(self, *, name: str | None = None) -> Sequence[_Model_co]: ...
+
+    def get_by_id(self, id: int) -> _Model_co: ...  # noqa: A002 - hcloud's signature
+
+
+def find_by_name(resources: ResourceClient[_Model_co], name: str) -> _Model_co | None:
+    """Return the resource with exactly this name. hcloud's ``get_by_name`` trusts the API's filter."""
+    return next((resource for resource in resources.get_all(name=name) if resource.name == name), None)  # type: ignore[attr-defined]
+
+
+def find_by_id(resources: ResourceClient[_Model_co], resource_id: int) -> _Model_co | None:
+    """Return a resource, or None if it does not exist."""
+    with IgnoredErrors(NOT_FOUND):
+        return resources.get_by_id(resource_id)
+    return None
+
+
+def require_resource(resources: ResourceClient[_Model_co], name: str) -> _Model_co:
+    """Return the named resource. Raises ``ProviderFailed`` if it no longer exists."""
+    resource = find_by_name(resources, name)
+    if resource is None:
+        raise ProviderFailed(f"the {kind_name(resources)} {name} no longer exists", "use --resume to recreate it")
+    return resource
+
+
+def kind_name(resources: ResourceClient[object]) -> str:
+    """Return the noun for one of the resources, such as ``load balancer``."""
+    path: str = resources._base_url  # type: ignore[attr-defined]  # noqa: SLF001 - hcloud has no public name for it
+    return path.strip("/").replace("boxes", "box").removesuffix("s").replace("_", " ")
+
+
+def labels_of(resource: HetznerResource) -> dict[str, str]:
+    """Return a resource's labels, which hcloud declares as optional."""
+    return resource.labels or {}
+
+
+def is_created_by(resource: HetznerResource, restore_id: str) -> bool:
+    """Return whether this restore created the resource."""
+    return labels_of(resource).get(naming.CREATED_BY) == restore_id
 
 
 class HetznerApi:
@@ -109,14 +166,8 @@ class HetznerApi:
                 client.actions = client.storage_boxes.actions  # type: ignore[assignment]  # both have get_by_id
         return client
 
-    def get(self, path: str, key: str) -> RawResource | None:
-        """Return a resource, or None if it does not exist."""
-        with IgnoredErrors(NOT_FOUND):
-            return dict(self.client.request("GET", path)[key])
-        return None
-
-    def list_all(self, collection: str, **params: str) -> list[RawResource]:
-        """Return all pages of a collection, such as ``servers`` or ``zones/42/rrsets``."""
+    def list_raw(self, collection: str, **params: str) -> list[RawResource]:
+        """Return the unmodified documents of a collection, such as ``servers`` or ``zones/42/rrsets``."""
         path, key = f"/{collection}", collection.rpartition("/")[2]
         resources: list[RawResource] = []
         page: int | None = 1
@@ -128,19 +179,10 @@ class HetznerApi:
                 return resources
         raise ProviderFailed(f"Hetzner's API has more than {_MAX_PAGES} pages of {key}")
 
-    def list_unpaged(self, path: str, key: str) -> list[RawResource]:
-        """Return a list that the API does not split into pages."""
-        return list(self.client.request("GET", path)[key])
-
-    def find_by_name(self, collection: str, name: str) -> RawResource | None:
-        matches = (resource for resource in self.list_all(collection, name=name) if resource["name"] == name)
-        return next(matches, None)
-
-    def list_by_label(self, collection: str, label: str, value: str) -> list[RawResource]:
-        return self.list_all(collection, label_selector=f"{label}=={value}")
-
-    def create(self, collection: str, key: str, body: Mapping[str, Any]) -> tuple[RawResource, list[BoundAction]]:
-        """Create a resource, and return it with its running actions.
+    def create(
+        self, resources: ResourceClient[Any], name: str, labels: Mapping[str, str], send: Callable[[], object]
+    ) -> list[BoundAction]:
+        """Call ``send`` to create a resource with this name and these labels, and return its running actions.
 
         If a response is lost, the retry fails because the name is taken. A resource with the same name and labels
         therefore counts as created.
@@ -149,40 +191,32 @@ class HetznerApi:
             ProviderFailed: with code ``uniqueness_error`` if another resource has the name.
         """
         try:
-            response = self.client.request("POST", f"/{collection}", json=dict(body))
+            return _started_actions(send())
         except ProviderFailed as error:
-            existing = self.find_by_name(collection, body["name"]) if error.code == NOT_UNIQUE else None
-            if existing is None or existing["labels"] != body["labels"]:
+            existing = find_by_name(resources, name) if error.code == NOT_UNIQUE else None
+            if existing is None or existing.labels != labels:
                 raise
-            running = []
-            if collection in _CREATED_BY_ACTIONS:
-                running = self.list_all(f"{collection}/{existing['id']}/actions", status="running")
-            response = {key: existing, "actions": running}
-        return response[key], self._started_actions(response)
+        return existing.get_actions(status=["running"]) if kind_name(resources) in _CREATED_BY_ACTIONS else []
 
-    def update(self, path: str, key: str, **body: Any) -> RawResource:
-        """Change a resource's name or labels."""
-        changed: RawResource = self.client.request("PUT", path, json=body)[key]
-        return changed
-
-    def run_action(self, path: str, body: Mapping[str, Any] | None = None, *, ignore: Iterable[str] = ()) -> None:
-        """Start an action and wait for it to finish.
-
-        Args:
-            path: such as ``/servers/42/actions/poweroff``.
-            ignore: error codes which mean that the action has already been done.
-        """
-        response: RawResource = {}
+    def run_action(self, start: Callable[[], BoundAction], *, ignore: Iterable[str] = ()) -> None:
+        """Start an action and wait for it. The error codes in ``ignore`` mean that it has already been done."""
+        actions = []
         with IgnoredErrors(*ignore):
-            response = self.client.request("POST", path, json=dict(body or {}))
-        self.wait_for_actions(self._started_actions(response))
+            actions.append(start())
+        self.wait_for_actions(actions)
 
-    def delete(self, path: str) -> bool:
+    def post_raw(self, path: str, body: Mapping[str, Any]) -> BoundAction:
+        """Send a request that hcloud's models cannot express, and return the action that it starts."""
+        from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
+
+        return BoundAction(self.client.actions, self.client.request("POST", path, json=dict(body))["action"])
+
+    def delete(self, resource: HetznerResource) -> bool:
         """Delete a resource, wait for the deletion, and return whether the resource existed."""
         deadline = time.monotonic() + self.timeout
         while True:
             try:
-                response = self.client.request("DELETE", path)
+                response = resource.delete()
             except ProviderFailed as error:
                 if error.code == NOT_FOUND:
                     return False
@@ -191,7 +225,7 @@ class HetznerApi:
                     raise
                 process.pause(self.pause)
             else:
-                self.wait_for_actions(self._started_actions(response))
+                self.wait_for_actions(_started_actions(response))
                 return True
 
     def wait_for_actions(self, actions: Iterable[BoundAction]) -> None:
@@ -202,12 +236,6 @@ class HetznerApi:
         """
         for action in actions:
             self._wait_for_action(action)
-
-    def _started_actions(self, response: RawResource) -> list[BoundAction]:
-        from hcloud.actions import BoundAction  # noqa: PLC0415 - see client
-
-        started = [response.get("action"), *(response.get("actions") or ()), *(response.get("next_actions") or ())]
-        return [BoundAction(self.client.actions, action) for action in started if action]
 
     def _wait_for_action(self, action: BoundAction) -> None:
         from hcloud.actions import ActionException  # noqa: PLC0415 - see client
@@ -265,6 +293,14 @@ class HetznerApi:
             self.reporter.note(f"Hetzner: {method} {url}: {reason}; retrying in {pause:.0f} s")
             process.pause(pause)
             pause = min(2 * pause, _MAX_BACKOFF_SECONDS)
+
+
+def _started_actions(response: object) -> list[BoundAction]:
+    """Return the actions in a result of hcloud, which is an action, a response with actions, or neither."""
+    from hcloud.actions import BoundAction  # noqa: PLC0415 - takes 0.3 s to import
+
+    lists = (*getattr(response, "actions", ()), *getattr(response, "next_actions", ()))
+    return [item for item in (response, getattr(response, "action", None), *lists) if isinstance(item, BoundAction)]
 
 
 def _is_transient(code: int | str) -> bool:

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import dns_records, load_balancer, project, servers
-from drkit.providers.hetzner.shared_resources import SINGULAR_NAMES
+from drkit.providers.hetzner import dns_records, load_balancer, servers, volumes
+from drkit.providers.hetzner.cloud_api import find_by_id, is_created_by, kind_name, labels_of
+from drkit.providers.hetzner.shared_resources import created_servers
 from drkit.providers.provider import REMOVED, RETAINED, REVERTED, ResourceResult
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
     from datetime import datetime
 
-    from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from hcloud.floating_ips import BoundFloatingIP
+    from hcloud.load_balancers import BoundLoadBalancer
+    from hcloud.primary_ips import BoundPrimaryIP
+    from hcloud.servers import BoundServer
+
+    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 _DELETION_ORDER = (
     "load_balancers",
     "servers",
-    servers.VOLUMES,
+    "volumes",
     "floating_ips",
     "primary_ips",
     "firewalls",
@@ -47,71 +54,89 @@ def destroy_restore(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult
 
 
 def _clean_up_resources(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
-    server_ids = {server["id"] for server in api.list_by_label(servers.SERVERS, naming.CREATED_BY, restore_id)}
+    changed = f"{naming.CHANGED_BY}=={restore_id}"
+    server_ids = {server.id for server in created_servers(api, restore_id)}
     yield from _retained_volumes(api, server_ids)
-    for raw in api.list_by_label(load_balancer.BALANCERS, naming.CHANGED_BY, restore_id):
-        _revert_balancer(api, raw)
-    for raw in api.list_by_label(load_balancer.FLOATING_IPS, naming.CHANGED_BY, restore_id):
-        yield _revert_floating_ip(api, raw)
+    for balancer in api.client.load_balancers.get_all(label_selector=changed):
+        _revert_balancer(api, balancer)
+    for address in api.client.floating_ips.get_all(label_selector=changed):
+        yield _revert_floating_ip(api, address)
+    for kind, resource in _select_resources(api, f"{naming.CREATED_BY}=={restore_id}"):
+        changed_later = resource.labels.get(naming.CHANGED_BY, restore_id) != restore_id
+        if kind != "server" and (changed_later or _servers_using(kind, resource) - server_ids):
+            resource.update(labels=naming.unmark_created(resource.labels))
+            yield ResourceResult(kind, resource.name, RETAINED)
+        elif api.delete(resource):
+            yield ResourceResult(kind, resource.name, REMOVED)
+    yield from _revert_old_servers(api, changed)
+
+
+def _select_resources(api: HetznerApi, selector: str) -> Iterator[tuple[str, Any]]:
+    """Yield the kind and model of each matching resource. Each kind is listed only when its turn comes."""
     for collection in _DELETION_ORDER:
-        for raw in api.list_by_label(collection, naming.CREATED_BY, restore_id):
-            path, kind = f"/{collection}/{raw['id']}", SINGULAR_NAMES[collection]
-            if collection != servers.SERVERS and _is_used_by_others(raw, restore_id, server_ids):
-                api.update(path, kind, labels=naming.unmark_created(raw["labels"]))
-                yield ResourceResult(kind.replace("_", " "), raw["name"], RETAINED)
-            elif api.delete(path):
-                yield ResourceResult(kind.replace("_", " "), raw["name"], REMOVED)
-    yield from _revert_old_servers(api, restore_id)
+        resources = getattr(api.client, collection)
+        get_all = partial(volumes.fetch_volumes, api) if collection == "volumes" else resources.get_all
+        for resource in get_all(label_selector=selector):
+            yield kind_name(resources), resource
 
 
-def _revert_old_servers(api: HetznerApi, restore_id: str) -> Iterator[ResourceResult]:
-    for raw in api.list_by_label(servers.PRIMARY_IPS, naming.CHANGED_BY, restore_id):
-        yield _revert_primary_ip(api, raw)
-    for raw in api.list_by_label(load_balancer.BALANCERS, naming.CHANGED_BY, restore_id):
+def _revert_old_servers(api: HetznerApi, changed: str) -> Iterator[ResourceResult]:
+    for address in api.client.primary_ips.get_all(label_selector=changed):
+        yield _revert_primary_ip(api, address)
+    for balancer in api.client.load_balancers.get_all(label_selector=changed):
         # Repeat for the old servers that have only just regained their public addresses.
-        _revert_balancer(api, raw)
-        api.update(f"/load_balancers/{raw['id']}", "load_balancer", labels=naming.unmark_changed(raw["labels"]))
-        yield ResourceResult("load balancer", raw["name"], REVERTED)
-    for raw in api.list_by_label(servers.VOLUMES, naming.CHANGED_BY, restore_id):
-        yield servers.revert_volume(api, raw)
-    for raw in api.list_by_label(servers.SERVERS, naming.CHANGED_BY, restore_id):
-        name = naming.original_state(raw["labels"])["name"]
-        api.update(f"/servers/{raw['id']}", "server", name=name, labels=naming.unmark_changed(raw["labels"]))
+        _revert_balancer(api, balancer)
+        balancer.update(labels=naming.unmark_changed(labels_of(balancer)))
+        yield ResourceResult("load balancer", str(balancer.name), REVERTED)
+    for volume in volumes.fetch_volumes(api, label_selector=changed):
+        yield volumes.revert_volume(api, volume)
+    for server in api.client.servers.get_all(label_selector=changed):
+        name = naming.original_state(labels_of(server))["name"]
+        server.update(name=name, labels=naming.unmark_changed(labels_of(server)))
         yield ResourceResult("server", name, REVERTED)
 
 
-def _retained_volumes(api: HetznerApi, server_ids: Collection[int]) -> Iterator[ResourceResult]:
+def _retained_volumes(api: HetznerApi, server_ids: Collection[int | None]) -> Iterator[ResourceResult]:
     """Yield the unlabeled volumes of the servers to delete. They may hold the only copy of their data."""
-    for raw in api.list_all(servers.VOLUMES) if server_ids else ():
-        if project.assignee(raw) in server_ids and not {naming.CREATED_BY, naming.CHANGED_BY} & raw["labels"].keys():
-            yield ResourceResult("volume", raw["name"], RETAINED)
+    for volume in volumes.fetch_volumes(api) if server_ids else ():
+        is_marked = {naming.CREATED_BY, naming.CHANGED_BY} & labels_of(volume).keys()
+        if volumes.attached_server(volume) in server_ids and not is_marked:
+            yield ResourceResult("volume", str(volume.name), RETAINED)
 
 
 def find_expired_rehearsals(api: HetznerApi, now: datetime) -> tuple[str, ...]:
     """Return the ids of the expired rehearsals in the project."""
-    listings = (api.list_all(collection, label_selector=naming.CREATED_BY) for collection in _DELETION_ORDER)
-    return naming.expired_restore_ids((raw["labels"] for listing in listings for raw in listing), now)
+    labels = (resource.labels for _, resource in _select_resources(api, naming.CREATED_BY))
+    return naming.expired_restore_ids(labels, now)
 
 
-def _is_used_by_others(raw: RawResource, restore_id: str, server_ids: Collection[int]) -> bool:
-    """Return whether a later restore changed the resource, or servers of another origin use it."""
-    users = {
-        server_id for server_id in (project.assignee(raw), *(raw.get("servers") or ())) if isinstance(server_id, int)
-    }
-    users |= {target["server"]["id"] for target in raw.get("applied_to") or () if target["type"] == "server"}
-    return bool(raw["labels"].get(naming.CHANGED_BY, restore_id) != restore_id or users - {*server_ids})
+def _servers_using(kind: str, resource: Any) -> set[int]:
+    match kind:
+        case "volume" | "floating ip" if resource.server:
+            return {resource.server.id}
+        case "primary ip" if resource.assignee_type == "server" and resource.assignee_id:
+            return {resource.assignee_id}
+        case "firewall":
+            return {target.server.id for target in resource.applied_to or () if target.server}
+        case "placement group":
+            return set(resource.servers or ())
+        case "network":
+            return {server.id for server in resource.servers or ()}
+        case _:
+            return set()
 
 
-def _revert_balancer(api: HetznerApi, raw: RawResource) -> None:
+def _revert_balancer(api: HetznerApi, balancer: BoundLoadBalancer) -> None:
     """Give a load balancer its recorded network and targets, as far as they exist. Targets that others added stay."""
-    before = naming.original_state(raw["labels"])
+    before = naming.original_state(labels_of(balancer))
     for attachment in before["networks"]:
-        if api.get(f"/networks/{attachment['network']}", "network") is not None:
-            raw = load_balancer.move_to_network(api, raw, attachment)
+        if (network := find_by_id(api.client.networks, attachment["network"])) is not None:
+            load_balancer.move_to_network(api, balancer, network, attachment["ip"])
+    current = load_balancer.read_targets(api, balancer)
     original = [load_balancer.HetznerTarget(*target) for target in before["targets"]]
-    existing = api.list_all("servers")
-    restore_id = raw["labels"][naming.CHANGED_BY]
-    created = [server for server in existing if servers.is_created_by(server, restore_id)]
+    existing = api.client.servers.get_all()
+    restore_id = labels_of(balancer)[naming.CHANGED_BY]
+    created = [server for server in existing if is_created_by(server, restore_id)]
     # These servers were added individually in place of a selector; see ``exclude_new_servers``.
     substitutes = [
         server
@@ -119,45 +144,40 @@ def _revert_balancer(api: HetznerApi, raw: RawResource) -> None:
         for target in original
         if target.kind != "server" and load_balancer.routes_to(target, server)
     ]
-    for target in load_balancer.parse_targets(raw):
+    for target in current:
         if target not in original and any(
             load_balancer.routes_to(target, server) for server in (*created, *substitutes)
         ):
-            load_balancer.remove_target(api, raw, target)
+            load_balancer.remove_target(api, balancer, target)
     for target in original:
-        usable = target.kind != "server" or any(_can_reach(raw, target, server) for server in existing)
-        if usable and target not in load_balancer.parse_targets(raw):
-            load_balancer.add_target(api, raw, target)
+        usable = target.kind != "server" or any(_can_reach(balancer, target, server) for server in existing)
+        if usable and target not in current:
+            load_balancer.add_target(api, balancer, target)
 
 
-def _can_reach(raw: RawResource, target: load_balancer.HetznerTarget, server: RawResource) -> bool:
-    if server["id"] != target.value:
+def _can_reach(balancer: BoundLoadBalancer, target: load_balancer.HetznerTarget, server: BoundServer) -> bool:
+    if server.id != target.value:
         return False
     if target.private:
-        return any(
-            balancer_net["network"] == server_net["network"]
-            for balancer_net in raw["private_net"]
-            for server_net in server["private_net"]
-        )
-    return bool(server["public_net"]["ipv6" if target.ipv6 else "ipv4"])
+        networks = {attachment.network.id for attachment in balancer.private_net or ()}
+        return any(attachment.network.id in networks for attachment in server.private_net or ())
+    return servers.has_public_address(server, "ipv6" if target.ipv6 else "ipv4")
 
 
-def _revert_floating_ip(api: HetznerApi, raw: RawResource) -> ResourceResult:
-    server = naming.original_state(raw["labels"])["server"]
-    path = f"/floating_ips/{raw['id']}"
-    if server is not None and api.get(f"/servers/{server}", "server") is not None:
-        api.run_action(f"{path}/actions/assign", {"server": server})
-    elif raw["server"] is not None:
-        api.run_action(f"{path}/actions/unassign")
-    api.update(path, "floating_ip", labels=naming.unmark_changed(raw["labels"]))
-    return ResourceResult("floating address", raw["name"], REVERTED)
+def _revert_floating_ip(api: HetznerApi, address: BoundFloatingIP) -> ResourceResult:
+    original_id = naming.original_state(labels_of(address))["server"]
+    if original_id is not None and (server := find_by_id(api.client.servers, original_id)) is not None:
+        api.run_action(partial(address.assign, server))
+    elif address.server is not None:
+        api.run_action(address.unassign)
+    address.update(labels=naming.unmark_changed(labels_of(address)))
+    return ResourceResult("floating address", str(address.name), REVERTED)
 
 
-def _revert_primary_ip(api: HetznerApi, raw: RawResource) -> ResourceResult:
+def _revert_primary_ip(api: HetznerApi, address: BoundPrimaryIP) -> ResourceResult:
     """Reassign a Primary IP to its original server. Hetzner requires that server to be off."""
-    path = f"/primary_ips/{raw['id']}"
-    original_id = naming.original_state(raw["labels"])["assignee_id"]
-    if raw["assignee_id"] is None and api.get(f"/servers/{original_id}", "server") is not None:
-        api.run_action(f"{path}/actions/assign", {"assignee_id": original_id, "assignee_type": "server"})
-    api.update(path, "primary_ip", labels=naming.unmark_changed(raw["labels"]))
-    return ResourceResult("primary address", raw["name"], REVERTED)
+    original_id = naming.original_state(labels_of(address))["assignee_id"]
+    if address.assignee_id is None and find_by_id(api.client.servers, original_id) is not None:
+        api.run_action(partial(address.assign, original_id, "server"))
+    address.update(labels=naming.unmark_changed(labels_of(address)))
+    return ResourceResult("primary address", str(address.name), REVERTED)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import shlex
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers.hetzner import load_balancer, servers
-from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
-from drkit.providers.hetzner.project import resource_addresses
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, kind_name, parsing_responses
 from drkit.providers.power_control import (
     POWER_TIMEOUT_SECONDS,
     BalancerAttachment,
@@ -20,13 +19,16 @@ from drkit.providers.power_control import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
+    from hcloud.load_balancers import BoundLoadBalancer
+    from hcloud.servers import BoundServer
+
     from drkit.common.progress import Reporter
-    from drkit.providers.hetzner.cloud_api import RawResource
+    from drkit.providers.hetzner.cloud_api import ResourceClient
     from drkit.providers.power_control import ProviderRevert
     from drkit.providers.provider import TargetHealth
 
 
-_TARGET_EXISTS, _TARGET_NOT_FOUND = "target_already_defined", "load_balancer_target_not_found"
+_Model = TypeVar("_Model")
 _DIRECT_TARGET_TYPES = frozenset({"server", "ip"})
 # The token is read from a file, so it never appears in the process list.
 _REQUEST_FUNCTION = """
@@ -78,15 +80,15 @@ class HetznerPower:
 
     def has_server(self, server: str) -> bool:
         with parsing_responses():
-            return self._api.find_by_name(servers.SERVERS, server) is not None
+            return find_by_name(self._api.client.servers, server) is not None
 
     def addresses(self, server: str) -> frozenset[str]:
         with parsing_responses():
-            return frozenset(resource_addresses(self._server(server)))
+            return servers.all_addresses(self._server(server))
 
     def is_off(self, server: str) -> bool:
         with parsing_responses():
-            return bool(self._server(server)["status"] == "off")
+            return self._server(server).status == "off"
 
     def power_off(self, server: str) -> None:
         with parsing_responses():
@@ -94,7 +96,7 @@ class HetznerPower:
 
     def power_on(self, server: str) -> bool:
         with parsing_responses():
-            bound = self._api.client.servers.get_by_id(self._server(server)["id"])
+            bound = self._server(server)
             self._api.wait_until(
                 f"an action on {server} is still running", lambda: not bound.get_actions(status=["running"])
             )
@@ -106,33 +108,32 @@ class HetznerPower:
 
     def attachments(self, server: str) -> tuple[BalancerAttachment, ...]:
         with parsing_responses():
-            raw = self._server(server)
+            bound = self._server(server)
             return tuple(
-                BalancerAttachment(lb["name"], load_balancer.target_body(target))
-                for lb in self._api.list_all(load_balancer.BALANCERS)
-                for target in load_balancer.parse_targets(lb)
-                if target.kind in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, raw)
+                BalancerAttachment(str(balancer.name), load_balancer.target_body(target))
+                for balancer in self._api.client.load_balancers.get_all()
+                for target in load_balancer.read_targets(self._api, balancer)
+                if target.kind in _DIRECT_TARGET_TYPES and load_balancer.routes_to(target, bound)
             )
 
     def detach(self, attachment: BalancerAttachment) -> None:
         with parsing_responses():
-            body = {key: value for key, value in attachment.target.items() if key != "use_private_ip"}
-            self._api.run_action(
-                f"{self._balancer_path(attachment)}/actions/remove_target", body, ignore=[_TARGET_NOT_FOUND]
+            load_balancer.remove_target(
+                self._api, self._balancer(attachment), load_balancer.parse_target(attachment.target)
             )
 
     def attach(self, attachment: BalancerAttachment) -> None:
         with parsing_responses():
-            self._api.run_action(
-                f"{self._balancer_path(attachment)}/actions/add_target", attachment.target, ignore=[_TARGET_EXISTS]
+            load_balancer.add_target(
+                self._api, self._balancer(attachment), load_balancer.parse_target(attachment.target)
             )
 
     def target_health(self, server_names: Collection[str]) -> tuple[TargetHealth, ...]:
         with parsing_responses():
-            existing = self._api.list_all(servers.SERVERS)
-            names = {server["id"]: server["name"] for server in existing if server["name"] in server_names}
-            balancers = self._api.list_all(load_balancer.BALANCERS)
-            return tuple(health for raw in balancers for health in load_balancer.parse_health(raw["targets"], names))
+            client = self._api.client
+            named = [server for server in client.servers.get_all() if server.name in server_names]
+            targets = [target for balancer in client.load_balancers.get_all() for target in balancer.targets or ()]
+            return tuple(load_balancer.health_of(targets, named))
 
     def revert_script(self, revert: ProviderRevert) -> RemoteRevertScript | None:
         with parsing_responses():
@@ -144,24 +145,28 @@ class HetznerPower:
 
     def _script_steps(self, revert: ProviderRevert) -> Iterator[str]:
         if not revert.attachments:
-            yield _POWER_ON_SCRIPT.format(
-                url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server)['id']}")
-            )
+            yield _POWER_ON_SCRIPT.format(url=shlex.quote(f"{self._endpoint}/servers/{self._server(revert.server).id}"))
         for attachment in revert.attachments:
-            url, body = f"{self._endpoint}{self._balancer_path(attachment)}", json.dumps(dict(attachment.target))
-            yield _ATTACH_SCRIPT.format(url=shlex.quote(url), body=shlex.quote(body), already=_TARGET_EXISTS)
-
-    def _server(self, name: str) -> RawResource:
-        return self._require(servers.SERVERS, name)
-
-    def _balancer_path(self, attachment: BalancerAttachment) -> str:
-        return f"/{load_balancer.BALANCERS}/{self._require(load_balancer.BALANCERS, attachment.balancer)['id']}"
-
-    def _require(self, collection: str, name: str) -> RawResource:
-        resource = self._api.find_by_name(collection, name)
-        if resource is None:
-            raise ProviderFailed(
-                f"Hetzner has no {collection.removesuffix('s').replace('_', ' ')} {name}",
-                "check the name, and that the token belongs to the right project",
+            url, body = (
+                f"{self._endpoint}/load_balancers/{self._balancer(attachment).id}",
+                json.dumps(dict(attachment.target)),
             )
-        return resource
+            yield _ATTACH_SCRIPT.format(
+                url=shlex.quote(url), body=shlex.quote(body), already=load_balancer.TARGET_EXISTS
+            )
+
+    def _server(self, name: str) -> BoundServer:
+        return _require(self._api.client.servers, name)
+
+    def _balancer(self, attachment: BalancerAttachment) -> BoundLoadBalancer:
+        return _require(self._api.client.load_balancers, attachment.balancer)
+
+
+def _require(resources: ResourceClient[_Model], name: str) -> _Model:
+    resource = find_by_name(resources, name)
+    if resource is None:
+        raise ProviderFailed(
+            f"Hetzner has no {kind_name(resources)} {name}",
+            "check the name, and that the token belongs to the right project",
+        )
+    return resource

@@ -8,20 +8,18 @@ from typing import TYPE_CHECKING
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import destroy, dns_records, load_balancer, project, server_types, servers
-from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
-from drkit.providers.hetzner.server_types import ServerChoice, server_choices
-from drkit.providers.hetzner.shared_resources import (
-    FIREWALLS,
-    NETWORKS,
-    PLACEMENT_GROUPS,
-    SINGULAR_NAMES,
-    current_network,
-    ensure_shared_resources,
-    group_name,
+from drkit.providers.hetzner import destroy, dns_records, load_balancer, old_servers, server_types, servers, volumes
+from drkit.providers.hetzner.cloud_api import (
+    HetznerApi,
+    find_by_id,
+    find_by_name,
+    kind_name,
+    labels_of,
+    parsing_responses,
 )
+from drkit.providers.hetzner.server_types import ServerChoice, server_choices
+from drkit.providers.hetzner.shared_resources import current_network, ensure_shared_resources, group_name
 from drkit.providers.provider import SSH_PORT
-from drkit.providers.resource_planner import parse_firewall
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,6 +28,7 @@ if TYPE_CHECKING:
     from hcloud.firewalls import FirewallRule
 
     from drkit.common.progress import Reporter
+    from drkit.providers.hetzner.cloud_api import ResourceClient
     from drkit.providers.hetzner.server_types import ServerCatalog
     from drkit.providers.provider import (
         DesiredResources,
@@ -78,12 +77,13 @@ class HetznerProvider:
     def ensure_shared_resources(self, desired: DesiredResources) -> tuple[ResourceResult, ...]:
         with parsing_responses():
             load_balancer.exclude_new_servers(self._api, desired)
-            load_balancer.release_addresses(self._api, desired)
-            servers.detach_old_volumes(self._api, desired)
+            old_servers.release_addresses(self._api, desired)
+            old_servers.detach_volumes(self._api, desired)
             return tuple(ensure_shared_resources(self._api, desired))
 
     def ensure_server(self, desired: DesiredResources, name: str) -> ProvisionedServer:
         with parsing_responses():
+            old_servers.free_name(self._api, desired, name)
             return servers.ensure_server(self._api, desired, name)
 
     def server_addresses(self, desired: DesiredResources) -> frozenset[str]:
@@ -101,21 +101,21 @@ class HetznerProvider:
 
     def old_server_statuses(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():
-            pairs = list(servers.find_old_servers(self._api, desired))
-            same_project = any(current for _, current in pairs) or servers.is_old_project(self._api, desired)
-            return tuple(servers.old_server_status(old, current, same_project=same_project) for old, current in pairs)
+            return tuple(old_servers.read_statuses(self._api, desired))
 
     def list_volumes(self) -> dict[str, ProviderVolume]:
         """Return the project's volumes by CSI volume handle."""
-        return servers.list_volumes(self._api)
+        with parsing_responses():
+            return volumes.list_volumes(self._api)
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
-        servers.take_over_volumes(self._api, desired)
+        with parsing_responses():
+            old_servers.detach_volumes(self._api, desired)
+            volumes.require_attachable(self._api, desired)
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():
-            load_balancer.fence_old_servers(self._api, desired)
-            servers.detach_old_volumes(self._api, desired)
+            old_servers.fence(self._api, desired)
         return self.old_server_statuses(desired)
 
     def ensure_load_balancer(self, desired: DesiredResources) -> ProvisionedLoadBalancer | None:
@@ -143,57 +143,46 @@ class HetznerProvider:
             return destroy.find_expired_rehearsals(self._api, now)
 
     def _find_conflicts(self, desired: DesiredResources) -> Iterator[str]:
-        network, balancer_spec = desired.network, desired.balancer
-        if network is not None and not network.ip_range and self._api.find_by_name("networks", network.name) is None:
+        client, network, balancer = self._api.client, desired.network, desired.balancer
+        if network is not None and not network.ip_range and find_by_name(client.networks, network.name) is None:
             yield f"network {network.name}: not found, and the backup does not contain its settings"
-        if (
-            balancer_spec is not None
-            and not balancer_spec.kind
-            and self._api.find_by_name("load_balancers", balancer_spec.name) is None
-        ):
-            yield f"load balancer {balancer_spec.name}: not found, and the backup does not contain its settings"
-        by_name = {raw["name"]: raw for raw in self._api.list_all("servers")}
-        for server in desired.servers:
-            existing = by_name.get(server.name)
-            if existing is not None and not servers.is_created_by(existing, desired.restore_id):
-                if not desired.replace:
-                    yield f"server {server.name}: already exists and was not created by this restore"
-                elif not servers.is_old_server(existing, desired):
-                    yield f"server {server.name}: already exists and is not part of the old cluster"
+        if balancer is not None and not balancer.kind and find_by_name(client.load_balancers, balancer.name) is None:
+            yield f"load balancer {balancer.name}: not found, and the backup does not contain its settings"
+        yield from old_servers.find_name_conflicts(self._api, desired)
 
     def _notes(self, desired: DesiredResources) -> Iterator[str]:
         for group in desired.placement_groups:
             if (other := group_name(self._api, desired, group)) != group:
                 yield f"placement group {group} has no room for the new servers; they go into {other}"
         yield from self._other_restore_warnings(desired)
-        for collection, name in _adoptable_resources(self._api, desired):
-            if self._api.find_by_name(collection, name) is not None:
-                yield f"{SINGULAR_NAMES[collection].replace('_', ' ')} {name}: will be adopted"
+        for resources, name in _adoptable_resources(self._api, desired):
+            if find_by_name(resources, name) is not None:
+                yield f"{kind_name(resources)} {name}: will be adopted"
 
     def _other_restore_warnings(self, desired: DesiredResources) -> Iterator[str]:
         """Warn about servers of other real restores, which may have been started on another machine."""
-        for raw in self._api.list_all("servers", label_selector=naming.CREATED_BY):
-            creator = raw["labels"][naming.CREATED_BY]
+        for server in self._api.client.servers.get_all(label_selector=naming.CREATED_BY):
+            creator = labels_of(server)[naming.CREATED_BY]
             if (
                 creator != desired.restore_id
-                and naming.EXPIRES not in raw["labels"]
-                and not servers.is_old_server(raw, desired)
+                and naming.EXPIRES not in labels_of(server)
+                and not old_servers.is_old_server(server, desired)
             ):
                 yield (
-                    f"server {raw['name']}: belongs to the restore {creator}; if that restored the same"
+                    f"server {server.name}: belongs to the restore {creator}; if that restored the same"
                     " cluster, check which of the two is in use before you delete one with --destroy"
                 )
 
 
-def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[str, str]]:
+def _adoptable_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[ResourceClient[object], str]]:
     if desired.network is not None:
-        yield NETWORKS, desired.network.name
+        yield api.client.networks, desired.network.name
     for firewall in desired.firewalls:
-        yield FIREWALLS, firewall.name
+        yield api.client.firewalls, firewall.name
     for group in desired.placement_groups:
-        yield PLACEMENT_GROUPS, group_name(api, desired, group)
+        yield api.client.placement_groups, group_name(api, desired, group)
     if desired.balancer is not None:
-        yield load_balancer.BALANCERS, desired.balancer.name
+        yield api.client.load_balancers, desired.balancer.name
 
 
 def preflight_warnings(api: HetznerApi, desired: DesiredResources) -> tuple[str, ...]:
@@ -247,10 +236,10 @@ def _check_balancer_type(api: HetznerApi, desired: DesiredResources) -> Iterator
     if desired.balancer is None or not desired.balancer.kind:
         return
     subject = f"load balancer type {desired.balancer.kind}"
-    offer = api.find_by_name("load_balancer_types", desired.balancer.kind)
+    offer = find_by_name(api.client.load_balancer_types, desired.balancer.kind)
     if offer is not None and not server_types.is_retired(offer):
         yield from _warn_of_removal(subject, server_types.removal_date(offer))
-    elif api.find_by_name(load_balancer.BALANCERS, desired.balancer.name) is not None:
+    elif find_by_name(api.client.load_balancers, desired.balancer.name) is not None:
         yield f"{subject} can no longer be ordered: {desired.balancer.name} cannot be recreated if it is lost"
     else:
         raise PreflightFailed(
@@ -265,9 +254,9 @@ def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]
     spec = desired.balancer
     if spec is None:
         return
-    existing = api.find_by_name(load_balancer.BALANCERS, spec.name)
-    if existing is not None:
-        zone = existing["location"]["network_zone"]
+    existing = find_by_name(api.client.load_balancers, spec.name)
+    if existing is not None and existing.location is not None:
+        zone = existing.location.network_zone
         zones = {location.name: location.network_zone for location in api.client.locations.get_all()}
         for server in desired.servers:
             if server.name in spec.targets and zones.get(server.location, zone) != zone:
@@ -277,7 +266,7 @@ def _check_balancer(api: HetznerApi, desired: DesiredResources) -> Iterator[str]
                 )
     required = {key for service in spec.services for key in fields.items(service, "http", "certificates")}
     for certificate in sorted(required):
-        if api.get(f"/certificates/{certificate}", "certificate") is not None:
+        if find_by_id(api.client.certificates, certificate) is not None:
             continue
         problem = f"load balancer {spec.name} cannot be recreated: the project has no certificate {certificate}"
         if existing is None:
@@ -290,10 +279,10 @@ def _check_internet_access(api: HetznerApi, desired: DesiredResources) -> Iterat
     if not private:
         return
     network = current_network(api, desired)
-    running = api.list_all("servers", status="running")
+    running = api.client.servers.get_all(status=["running"])
     if network is None or not network.nat_gateway:
         reason = "no route for 0.0.0.0/0 in a private network"
-    elif not any(network.nat_gateway in project.resource_addresses(server) for server in running):
+    elif not any(network.nat_gateway in servers.all_addresses(server) for server in running):
         reason = f"no server runs at its NAT gateway {network.nat_gateway}"
     else:
         return
@@ -335,8 +324,8 @@ def _check_node_access(api: HetznerApi, desired: DesiredResources) -> Iterator[s
 
 
 def _firewall_rules(api: HetznerApi, desired: DesiredResources) -> dict[str, tuple[FirewallRule, ...]]:
-    existing = map(parse_firewall, api.list_all("firewalls"))
-    return {firewall.name: firewall.rules for firewall in (*desired.firewalls, *existing)}
+    existing = {str(firewall.name): tuple(firewall.rules or ()) for firewall in api.client.firewalls.get_all()}
+    return {firewall.name: firewall.rules for firewall in desired.firewalls} | existing
 
 
 def _allows_port(rule: FirewallRule, port: int) -> bool:
@@ -348,7 +337,7 @@ def _allows_port(rule: FirewallRule, port: int) -> bool:
 
 def _check_vswitches(api: HetznerApi, desired: DesiredResources) -> Iterator[str]:
     network = desired.network
-    if network is None or not network.vswitches or api.find_by_name(NETWORKS, network.name) is not None:
+    if network is None or not network.vswitches or find_by_name(api.client.networks, network.name) is not None:
         return
     for subnet in network.vswitches:
         yield (

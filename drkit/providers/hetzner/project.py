@@ -67,10 +67,10 @@ def read_project(token: str, endpoint: str) -> ProjectResources:
     api = HetznerApi(token, endpoint, PlainReporter(), timeout=0)
     try:
         with parsing_responses():
-            project = {collection: api.list_all(collection) for collection in COLLECTIONS}
+            project = {collection: api.list_raw(collection) for collection in COLLECTIONS}
             for zone in project["zones"]:
                 if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
-                    zone["rrsets"] = api.list_all(f"zones/{zone['id']}/rrsets")
+                    zone["rrsets"] = api.list_raw(f"zones/{zone['id']}/rrsets")
     except ProviderFailed as error:
         raise SourceFailed(error.message, _TOKEN_HINT if error.code else "") from error
     return project
@@ -139,6 +139,12 @@ def resource_addresses(resource: Any) -> set[str]:
     public = [fields.text(resource, "public_net", family, "ip").replace("::/64", "::1") for family in ("ipv4", "ipv6")]
     private = [fields.text(attachment, "ip") for attachment in fields.items(resource, "private_net")]
     return {*public, *private} - {""}
+
+
+def target_ipv6(target: Mapping[str, Any]) -> str:
+    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
+    address: str = (target.get("server") or {}).get("ip") or ""
+    return address if ":" in address else ""
 
 
 def _routes_to_any(balancer: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:

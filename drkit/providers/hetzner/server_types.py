@@ -7,11 +7,15 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
+    from hcloud.images import BoundImage
+    from hcloud.load_balancer_types import BoundLoadBalancerType
+
+    from drkit.providers.hetzner.cloud_api import HetznerApi
     from drkit.providers.provider import DesiredServer, ServerFallback
 
 
@@ -148,24 +152,27 @@ def fetch_catalog(api: HetznerApi) -> ServerCatalog:
     )
 
 
-def find_image(api: HetznerApi, name: str, architecture: str) -> RawResource | None:
+def find_image(api: HetznerApi, name: str, architecture: str) -> BoundImage | None:
     """Return the image with that name or id, or None if it cannot be ordered."""
+    from hcloud.images import BoundImage  # noqa: PLC0415 - takes 0.3 s to import
+
+    documents = []
     if name.isdigit():
-        image = api.get(f"/images/{name}", "image")
-        images = [image] if image else []
+        with IgnoredErrors(NOT_FOUND):
+            documents.append(api.client.request("GET", f"/images/{name}")["image"])
     else:
-        images = api.list_all("images", name=name, include_deprecated="true")
-    usable = (raw for raw in images if raw["status"] == "available" and not raw["deleted"] and not is_retired(raw))
-    return next((raw for raw in usable if raw["architecture"] == architecture), None)
+        documents = api.list_raw("images", name=name, include_deprecated="true")
+    images = (BoundImage(api.client.images, raw) for raw in documents if not raw["deleted"])  # hcloud drops the field
+    usable = (image for image in images if image.status == "available" and not is_retired(image))
+    return next((image for image in usable if image.architecture == architecture), None)
 
 
-def removal_date(offer: RawResource) -> datetime | None:
+def removal_date(offer: BoundImage | BoundLoadBalancerType) -> datetime | None:
     """Return when a type or image becomes unavailable, if Hetzner has announced that."""
-    deprecation = offer.get("deprecation")
-    return datetime.fromisoformat(deprecation["unavailable_after"]) if deprecation else None
+    return offer.deprecation.unavailable_after if offer.deprecation else None
 
 
-def is_retired(offer: RawResource) -> bool:
+def is_retired(offer: BoundImage | BoundLoadBalancerType) -> bool:
     """Return whether the announced removal of a type or image is in the past."""
     return _is_past(removal_date(offer))
 

@@ -2,57 +2,69 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.provider import ADOPTED, CREATED, ResourceResult
-from drkit.providers.resource_planner import parse_network
+from drkit.providers.hetzner.cloud_api import find_by_name, is_created_by, kind_name, require_resource
+from drkit.providers.provider import ADOPTED, CREATED, DesiredNetwork, ResourceResult
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Sequence
 
-    from drkit.providers.hetzner.cloud_api import HetznerApi, RawResource
-    from drkit.providers.provider import DesiredNetwork, DesiredResources, SshKey
+    from hcloud.networks import BoundNetwork, NetworkRoute, NetworkSubnet
+    from hcloud.placement_groups import BoundPlacementGroup
+    from hcloud.servers import BoundServer
+    from hcloud.ssh_keys import BoundSSHKey
+
+    from drkit.providers.hetzner.cloud_api import HetznerApi, HetznerResource, ResourceClient
+    from drkit.providers.provider import DesiredResources, SshKey
 
 
-NETWORKS, FIREWALLS, KEYS, PLACEMENT_GROUPS = "networks", "firewalls", "ssh_keys", "placement_groups"
-SINGULAR_NAMES = {
-    NETWORKS: "network",
-    FIREWALLS: "firewall",
-    KEYS: "ssh_key",
-    PLACEMENT_GROUPS: "placement_group",
-    "servers": "server",
-    "load_balancers": "load_balancer",
-    "floating_ips": "floating_ip",
-    "primary_ips": "primary_ip",
-    "volumes": "volume",
-}
-"""The API's singular name for each collection."""
+_Model = TypeVar("_Model")
 _MAX_GROUP_SIZE = 10
 
 
 def ensure_shared_resources(api: HetznerApi, desired: DesiredResources) -> Iterator[ResourceResult]:
     """Create the shared resources, or adopt existing ones by name."""
-    for collection, name, body in _creation_requests(api, desired):
-        if collection == NETWORKS and not body["ip_range"]:
-            network = api.find_by_name(NETWORKS, name)
-            if network is None:
-                raise ProviderFailed(f"network {name} not found, and the backup does not contain its settings")
-            yield resource_result(NETWORKS, network, desired.restore_id)
-        else:
-            yield resource_result(collection, ensure_resource(api, collection, name, body, desired), desired.restore_id)
-    for ssh_key in desired.keys:
-        yield resource_result(KEYS, ensure_ssh_key(api, ssh_key, desired), desired.restore_id)
+    client = api.client
 
+    def result(resources: ResourceClient[Any], resource: HetznerResource) -> ResourceResult:
+        outcome = CREATED if is_created_by(resource, desired.restore_id) else ADOPTED
+        return ResourceResult(kind_name(resources), str(resource.name), outcome)
 
-def _creation_requests(api: HetznerApi, desired: DesiredResources) -> Iterator[tuple[str, str, dict[str, Any]]]:
     if desired.network is not None:
-        yield NETWORKS, desired.network.name, _network_body(desired.network)
+        yield result(client.networks, _ensure_network(api, desired.network, desired))
     for firewall in desired.firewalls:
-        yield FIREWALLS, firewall.name, {"rules": [rule.to_payload() for rule in firewall.rules]}
+        create = partial(client.firewalls.create, rules=list(firewall.rules))
+        yield result(client.firewalls, ensure_resource(api, client.firewalls, firewall.name, create, desired))
     for group in desired.placement_groups:
-        yield PLACEMENT_GROUPS, group_name(api, desired, group), {"type": "spread"}
+        yield result(client.placement_groups, ensure_placement_group(api, group, desired))
+    for ssh_key in desired.keys:
+        yield result(client.ssh_keys, ensure_ssh_key(api, ssh_key, desired))
+
+
+def _ensure_network(api: HetznerApi, spec: DesiredNetwork, desired: DesiredResources) -> BoundNetwork:
+    from hcloud.networks import NetworkSubnet  # noqa: PLC0415 - takes 0.3 s to import
+
+    networks = api.client.networks
+    if not spec.ip_range and find_by_name(networks, spec.name) is None:
+        raise ProviderFailed(f"network {spec.name} not found, and the backup does not contain its settings")
+    subnets = [NetworkSubnet(subnet.ip_range, "cloud", subnet.network_zone) for subnet in spec.subnets]
+    create = partial(networks.create, ip_range=spec.ip_range, subnets=subnets, routes=list(spec.routes))
+    return ensure_resource(api, networks, spec.name, create, desired)
+
+
+def ensure_placement_group(api: HetznerApi, name: str, desired: DesiredResources) -> BoundPlacementGroup:
+    """Return the group for the new servers that replace the members of ``name``, creating it if it is missing."""
+    groups = api.client.placement_groups
+    return ensure_resource(api, groups, group_name(api, desired, name), partial(groups.create, type="spread"), desired)
+
+
+def created_servers(api: HetznerApi, restore_id: str) -> list[BoundServer]:
+    """Return the servers that a restore created."""
+    return api.client.servers.get_all(label_selector=f"{naming.CREATED_BY}=={restore_id}")
 
 
 def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
@@ -64,56 +76,50 @@ def group_name(api: HetznerApi, desired: DesiredResources, name: str) -> str:
     members = set(groups.get(name, ()))
     room = _MAX_GROUP_SIZE - sum(server.placement_group == name for server in desired.servers)
     if len(members) > room:
-        members -= {server["id"] for server in api.list_by_label("servers", naming.CREATED_BY, desired.restore_id)}
+        members -= {server.id for server in created_servers(api, desired.restore_id)}
     return name if len(members) <= room else own
 
 
 def current_network(api: HetznerApi, desired: DesiredResources) -> DesiredNetwork | None:
     """Return the new servers' network as it exists, or as it will be created."""
-    existing = api.find_by_name(NETWORKS, desired.network.name) if desired.network else None
-    return parse_network(existing) if existing else desired.network
+    existing = find_by_name(api.client.networks, desired.network.name) if desired.network else None
+    if existing is None:
+        return desired.network
+    return describe_network(str(existing.name), str(existing.ip_range), existing.subnets or (), existing.routes or ())
+
+
+def describe_network(
+    name: str, ip_range: str, subnets: Sequence[NetworkSubnet], routes: Sequence[NetworkRoute]
+) -> DesiredNetwork:
+    """Return a network with the subnets of vSwitches set apart."""
+    return DesiredNetwork(
+        name=name,
+        ip_range=ip_range,
+        subnets=tuple(subnet for subnet in subnets if subnet.type != "vswitch"),
+        routes=tuple(routes),
+        vswitches=tuple(subnet for subnet in subnets if subnet.type == "vswitch"),
+    )
 
 
 def ensure_resource(
-    api: HetznerApi, collection: str, name: str, body: Mapping[str, Any], desired: DesiredResources
-) -> RawResource:
-    """Return the named resource, creating it from ``body`` if it is missing."""
-    resource = api.find_by_name(collection, name)
-    if resource is None:
-        labels = naming.mark_created(desired.restore_id, expires=desired.expires)
-        resource, actions = api.create(collection, SINGULAR_NAMES[collection], {**body, "name": name, "labels": labels})
-        api.wait_for_actions(actions)
-    return resource
+    api: HetznerApi,
+    resources: ResourceClient[_Model],
+    name: str,
+    create: Callable[..., object],
+    desired: DesiredResources,
+) -> _Model:
+    """Return the named resource. If it is missing, call ``create`` with its ``name`` and ``labels`` first."""
+    existing = find_by_name(resources, name)
+    if existing is not None:
+        return existing
+    labels = naming.mark_created(desired.restore_id, expires=desired.expires)
+    api.wait_for_actions(api.create(resources, name, labels, partial(create, name=name, labels=labels)))
+    return require_resource(resources, name)
 
 
-def ensure_ssh_key(api: HetznerApi, spec: SshKey, desired: DesiredResources) -> RawResource:
+def ensure_ssh_key(api: HetznerApi, spec: SshKey, desired: DesiredResources) -> BoundSSHKey:
     """Return the SSH key with this public key under any name, or create it. The API rejects duplicates."""
-    matches = (raw for raw in api.list_all(KEYS) if raw["public_key"].split()[:2] == spec.public_key.split())
-    return next(matches, None) or ensure_resource(api, KEYS, spec.name, {"public_key": spec.public_key}, desired)
-
-
-def require_resource(api: HetznerApi, collection: str, name: str) -> RawResource:
-    """Return the named resource. Raises ``ProviderFailed`` if it no longer exists."""
-    resource = api.find_by_name(collection, name)
-    if resource is None:
-        raise ProviderFailed(
-            f"the {SINGULAR_NAMES[collection].replace('_', ' ')} {name} no longer exists", "use --resume to recreate it"
-        )
-    return resource
-
-
-def resource_result(collection: str, raw: RawResource, restore_id: str) -> ResourceResult:
-    """Return whether a resource was created or adopted, according to its labels."""
-    outcome = CREATED if raw["labels"].get(naming.CREATED_BY) == restore_id else ADOPTED
-    return ResourceResult(SINGULAR_NAMES[collection].replace("_", " "), raw["name"], outcome)
-
-
-def _network_body(network: DesiredNetwork) -> dict[str, Any]:
-    return {
-        "ip_range": network.ip_range,
-        "subnets": [
-            {"type": "cloud", "ip_range": subnet.ip_range, "network_zone": subnet.network_zone}
-            for subnet in network.subnets
-        ],
-        "routes": [{"destination": route.destination, "gateway": route.gateway} for route in network.routes],
-    }
+    keys = api.client.ssh_keys
+    matches = (key for key in keys.get_all() if str(key.public_key).split()[:2] == spec.public_key.split())
+    create = partial(keys.create, public_key=spec.public_key)
+    return next(matches, None) or ensure_resource(api, keys, spec.name, create, desired)

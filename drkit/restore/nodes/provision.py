@@ -24,6 +24,7 @@ from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.restore import old_cluster
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_graph import NodeDetails, ReattachDetails
+from drkit.restore.fencing import Fence
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.node_replacement import NewNode, ip_family
 from drkit.restore.nodes.server_access import planned_nodes, server_from_result, server_to_result
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from drkit.restore.engine.executor import StepCall
     from drkit.restore.engine.step_graph import RestorePlan, Role
     from drkit.restore.nodes.server_access import TargetMachines
-    from drkit.restore.request import RestoreRequest
 
 
 BOOT_SECONDS = 600.0
@@ -67,8 +67,8 @@ class Infrastructure:
     started_steps: frozenset[str] = frozenset()
 
     @property
-    def request(self) -> RestoreRequest:
-        return self.context.plan.request
+    def fence(self) -> Fence:
+        return Fence(self.context.plan.request, self.provider, self.desired, self.probe_old_cluster)
 
     def provider_name(self, machine: str) -> str:
         """Return the provider's name for a machine of the plan."""
@@ -131,19 +131,6 @@ class Infrastructure:
         )
         return inherits_address and f"{cluster_plan.START} {self.machines.first}" in started
 
-    def require_still_dead(self, results: Mapping[str, Mapping[str, Any]]) -> None:
-        """Check the old cluster again before traffic is moved: minutes may have passed since fencing.
-
-        Raises:
-            PreflightFailed: the old cluster is alive.
-        """
-        if self.request.old_is_dead:
-            return
-        fenced = results.get(cluster_plan.FENCE, {}).get("powered_off", ())
-        blocker = old_cluster.find_cutover_blocker(self.probe_old_cluster(results), fenced)
-        if blocker is not None:
-            raise PreflightFailed(*blocker)
-
     def require_servers_exist(self, results: Mapping[str, Mapping[str, Any]]) -> None:
         """Raise ``PreflightFailed`` if a server that an earlier attempt created no longer exists."""
         created = {name: results.get(f"{cluster_plan.PROVISION} {name}") for name in self.machines.planned}
@@ -156,24 +143,6 @@ class Infrastructure:
                 f"{', '.join(missing)}: created by this restore, but no longer exists",
                 "delete the remaining resources with --destroy, then restore again without --resume",
             )
-
-    def require_fenceable(
-        self, results: Mapping[str, Mapping[str, Any]], *, must_be_off: bool = False
-    ) -> old_cluster.OldClusterState:
-        """Check that the old cluster is dead or may be powered off, and return the evidence.
-
-        Args:
-            must_be_off: the old cluster has to be off before the new one starts.
-
-        Raises:
-            PreflightFailed: the old cluster is alive, or its state is unknown.
-        """
-        state = self.probe_old_cluster(results)
-        may_switch_off = self.request.replace or self.request.switch_off
-        blocker = old_cluster.find_restore_blocker(state, may_switch_off=may_switch_off, must_be_off=must_be_off)
-        if blocker is not None:
-            raise PreflightFailed(*blocker)
-        return state
 
 
 class ProvisionSteps:
@@ -208,11 +177,7 @@ class ProvisionSteps:
             infra.context.reporter.note(note)
         if infra.provider.name == SSH:
             self._check_existing_hosts(restore_id)
-        balancer = infra.desired.balancer
-        if not (infra.request.old_is_dead or infra.desired.expires):
-            # In all other cases the fence step powers the old servers off in time.
-            must_be_off = not infra.desired.replace and balancer is not None and balancer.managed_by_cluster
-            infra.require_fenceable(results or {}, must_be_off=must_be_off)
+        infra.fence.preflight(results or {})
 
     def _check_existing_hosts(self, restore_id: str) -> None:
         infra = self._infra

@@ -24,6 +24,7 @@ from drkit.restore.engine.step_graph import (
     StepDetails,
     VolumeDetails,
 )
+from drkit.restore.fencing import FENCE, FenceTiming, fence_timing, fence_title
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, HETZNER_DRIVER, MANIFESTS, PARTIAL, SERVER, SSH
 from drkit.restore.request import FROM_BACKUP
@@ -54,7 +55,6 @@ MERGE_FILES = "merge-files"
 REATTACH = "reattach-volumes"
 LOAD_DUMP = "load-dump"
 OWNERS = "owners"
-FENCE = "fence"
 RESUME_WORKLOADS = "resume-workloads"
 PATCHES = "patches"
 OBJECTS = "objects"
@@ -144,8 +144,7 @@ class _StepBuilder:
 
     def build(self) -> tuple[Step, ...]:
         spec = self._spec
-        # The old servers' names can be reused only once those servers are off.
-        fence_steps = self._add_fence(()) if self._request.replace else ()
+        fence_steps = self._add_fence(()) if fence_timing(self._request) is FenceTiming.FIRST else ()
         ready: tuple[str, ...] = ()
         if spec.mode != PARTIAL:
             ready = self._add_nodes(fence_steps)
@@ -351,17 +350,14 @@ class _StepBuilder:
         return tuple(last_ids)
 
     def _add_fence(self, needs: tuple[str, ...]) -> tuple[str, ...]:
-        if self._request.old_is_dead:
-            return (self._add(FENCE, "skip fencing (--old-is-dead)", needs),)
-        return (self._add(FENCE, "check that the old cluster is dead, or power it off", needs),)
+        return (self._add(FENCE, fence_title(self._request), needs),)
 
     def _add_cutover(self, ready: tuple[str, ...], verified: tuple[str, ...], fence_steps: tuple[str, ...]) -> None:
         """Add the steps that resume workloads and admit traffic: after all verification, and DNS last."""
         spec = self._spec
-        before = (*ready, *verified)
-        if not self._request.is_rehearsal:
-            # A rehearsal runs next to the live cluster and must not fence it.
-            before = (*before, *fence_steps) if fence_steps else self._add_fence(before)
+        before = (*ready, *verified, *fence_steps)
+        if fence_timing(self._request) is FenceTiming.LAST:
+            before = self._add_fence(before)
         before = self._add_fenced_data(before)
         title = "resume suspended applications, poolers and CronJobs"
         if self._request.is_rehearsal:

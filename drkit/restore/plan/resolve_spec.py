@@ -11,6 +11,7 @@ from drkit.cluster.referenced_files import missing_file_warning
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.providers import naming
+from drkit.restore import fencing
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.rebuild_spec import (
     ETCD,
@@ -141,8 +142,7 @@ class _Resolver:
     def _check_rehearsal(self) -> None:
         """Check that a rehearsal cannot interfere with the live cluster."""
         request, renamed = self._request, dict(self._request.namespaces)
-        if request.replace:
-            raise UsageError("--rehearsal: --replace would take the names of the live cluster's servers")
+        fencing.reject_replacing_rehearsal(request)
         if self._mode != PARTIAL:
             if _resolve_provider(self._name, self._target) == HETZNER and self._target.network is None:
                 self._warnings.append(

@@ -86,7 +86,8 @@ def test_actions_of_a_creation_are_awaited_until_the_timeout(api: HetznerStandIn
     api.project.injected.faults = [
         RequestFault("/firewalls", "POST", times=lost_responses, disconnect=True, after=True)
     ]
-    _, actions = client.create("firewalls", "firewall", {"name": "new", "labels": {}})
+    firewalls = client.client.firewalls
+    actions = client.create(firewalls, "new", {}, lambda: firewalls.create("new"))
     client.timeout = 0.1
     with pytest.raises(ProviderFailed, match="set_firewall_rules is still running"):
         client.wait_for_actions(actions)

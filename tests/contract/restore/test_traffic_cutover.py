@@ -158,7 +158,7 @@ def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn
     case = start_restore(api, tmp_path, port, name="elsewhere")
     before = old_cluster.project_state(api)
     with pytest.raises(PreflightFailed, match="elsewhere at 127") as refused:
-        case.cutover().fence(case.call("fence"))
+        case.shared.fence.run(case.call("fence"))
     assert "--old-is-dead" in refused.value.hint
     assert old_cluster.project_state(api) == before
     with pytest.raises(PreflightFailed, match="elsewhere at 127"):
@@ -168,7 +168,7 @@ def test_live_server_that_cannot_be_fenced_stops_the_restore(api: HetznerStandIn
 def test_live_cluster_is_detached_and_powered_off(api: HetznerStandIn, tmp_path: Path, port: int) -> None:
     """Otherwise its CronJobs would keep running unnoticed."""
     case = start_restore(api, tmp_path, port)
-    result = case.cutover().fence(case.call("fence"))
+    result = case.shared.fence.run(case.call("fence"))
     assert {old_cluster.project_state(api)["servers"][name]["status"] for name in old_cluster.NODES} == {"off"}
     assert result["powered_off"] == ["k3s-mgr", "k3s-w1", "k3s-w2"]
     assert any(kind == "warning" and "still answers" in value for kind, value in case.messages)
@@ -187,7 +187,7 @@ def test_live_cluster_is_not_powered_off_without_consent(
     before = old_cluster.project_state(api)
     for work in (
         lambda: ProvisionSteps(without_consent).preflight("restore-1"),
-        lambda: CutoverSteps(without_consent).fence(case.call("fence")),
+        lambda: without_consent.fence.run(case.call("fence")),
     ):
         with pytest.raises(PreflightFailed, match="k3s-w2: running according to the provider") as refused:
             work()
@@ -265,7 +265,7 @@ def test_old_is_dead_skips_fencing(api: HetznerStandIn, tmp_path: Path, port: in
     case = start_restore(api, tmp_path, port, name="elsewhere")
     shared = with_options(case.shared, old_is_dead=True)
     before = old_cluster.project_state(api)
-    assert CutoverSteps(shared).fence(case.call("fence")) == {"old_is_dead": True}
+    assert shared.fence.run(case.call("fence")) == {"old_is_dead": True}
     assert old_cluster.project_state(api) == before
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from drkit.cluster.nodes.file_archive import NodeFile
 from drkit.common.config.model import Config
 from drkit.providers.provider import ProvisionedServer
+from drkit.restore import fencing
 from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.nodes.config_editor import K3sConfigEditor
 from drkit.restore.nodes.node_replacement import RebuildSettings
@@ -131,7 +132,7 @@ class Restored:
         same = {
             cluster_plan.MARK_MACHINE,
             cluster_plan.K3S,
-            cluster_plan.FENCE,
+            fencing.FENCE,
             cluster_plan.RESUME_WORKLOADS,
             cluster_plan.OBJECTS,
         }

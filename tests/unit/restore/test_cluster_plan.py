@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.common.errors import PreflightFailed
+from drkit.restore import fencing
 from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, parse_plan, sort_steps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import (
@@ -140,7 +141,7 @@ def test_workloads_resume_only_after_verification_and_fencing(spec: RebuildSpec)
             step.id for step in steps if step.action.removeprefix("pod-") in {"verify", "rename-database", "settings"}
         }
         assert data <= required[released]
-        assert set(step_ids(steps, cluster_plan.FENCE)) <= required[released]
+        assert set(step_ids(steps, fencing.FENCE)) <= required[released]
         assert set(step_ids(steps, cluster_plan.POSTGRES)) <= required[released]
         assert set(step_ids(steps, cluster_plan.VERIFY_VOLUME)) <= required[released]
         assert len(step_ids(steps, cluster_plan.VERIFY_VOLUME)) == len(spec.volumes)
@@ -206,7 +207,7 @@ def test_only_cnpg_databases_wait_for_their_primary(spec: RebuildSpec) -> None:
 def test_replace_fences_the_old_cluster_before_creating_servers(spec: RebuildSpec) -> None:
     steps = cluster_plan.build_cluster_steps(spec)
     required = prerequisites(steps)
-    fences = step_ids(steps, cluster_plan.FENCE)
+    fences = step_ids(steps, fencing.FENCE)
     creations = step_ids(steps, cluster_plan.PROVISION)
     assert all((set(fences) <= required[step]) is bool(spec.request.replace) for step in creations) or not creations
     assert all(("--old-is-dead" in step.title) is spec.request.old_is_dead for step in steps if step.id in fences)
@@ -309,5 +310,5 @@ def test_rehearsal_skips_fencing_and_shows_its_expiry() -> None:
     expires = "2026-03-02T12:00:00Z"
     spec = replace(reference(MANIFESTS), balancer=False, dns=(), health=False, request=RestoreRequest(expires=expires))
     steps = cluster_plan.build_cluster_steps(spec)
-    assert cluster_plan.FENCE not in {step.action for step in steps}
+    assert fencing.FENCE not in {step.action for step in steps}
     assert [step.action for step in steps if expires in step.title] == [cluster_plan.RESUME_WORKLOADS]
