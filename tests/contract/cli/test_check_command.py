@@ -251,8 +251,21 @@ def test_watchdog_that_cannot_reach_the_provider_fails(config: Config, monkeypat
     assert (result["status"], f"cannot reach {address}" in result["message"]) == ("failed", True)
 
 
-def test_hanging_checks_time_out_without_blocking_others() -> None:
+def test_hanging_checks_time_out_without_blocking_others(monkeypatch: pytest.MonkeyPatch) -> None:
     never_set = threading.Event()
+    waits: list[float] = []
+    real_wait = threading.Event.wait
+
+    def recording_wait(event: threading.Event, timeout: float | None = None) -> bool:
+        """Record each wait that runs out, including those of timers."""
+        is_set = real_wait(event, timeout)
+        thread = threading.current_thread()
+        if not is_set and timeout is not None and (thread is test_thread or isinstance(thread, threading.Timer)):
+            waits.append(timeout)
+        return is_set
+
+    test_thread = threading.current_thread()
+    monkeypatch.setattr(threading.Event, "wait", recording_wait)
 
     def hang() -> str:
         never_set.wait()
@@ -266,3 +279,4 @@ def test_hanging_checks_time_out_without_blocking_others() -> None:
     assert [result.status for result in results] == ["failed"] * 30 + ["ok"]
     assert {result.exit_code for result in results[:30]} == {code}
     assert "no answer within" in results[0].message
+    assert 0 < sum(waits) < 20, "even one after another, the waits stay within the checks' timeouts"

@@ -11,6 +11,8 @@ import threading
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -50,12 +52,14 @@ class DrillCluster:
 
     Attributes:
         replace_after: seconds until a deleted pod is replaced; None for never.
+        statuses: the HTTP status of each response of the page.
     """
 
     kube: MemoryApi
     directory: Path
     url: str = ""
     replace_after: float | None = 0.0
+    statuses: list[int] = field(default_factory=list)
     stopped: threading.Event = field(default_factory=threading.Event)
 
     def make_pod(self, number: int) -> None:
@@ -113,7 +117,9 @@ def page(cluster: DrillCluster) -> Iterator[str]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self.send_response(200 if cluster.kube.objects[PODS.path] else 503)
+            status = 200 if cluster.kube.objects[PODS.path] else 503
+            cluster.statuses.append(status)
+            self.send_response(status)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -166,8 +172,12 @@ def test_drill_measures_the_outage_and_releases_the_lease(
     verdict = parse_verdict(result)
     assert result.status == status, verdict["reasons"]
     (series,) = (item for item in verdict["series"] if item["probe"] == "page")
-    entries = map(json.loads, cluster.recorded().splitlines())
-    delay = max(entry["at"] - entry["due"] for entry in entries if "due" in entry)
+    entries = [entry for entry in map(json.loads, cluster.recorded().splitlines()) if "due" in entry]
+    requests = sorted((entry for entry in entries if entry["probe"] == "page"), key=itemgetter("due"))
+    runs = [len(list(run)) for outcome, run in groupby(requests, itemgetter("outcome")) if outcome != "ok"]
+    assert sum(runs) == cluster.statuses.count(503), "exactly the refused requests are failures"
+    assert round(series["longest"] / 0.05, 1) >= max(runs), "each failure counts for its interval"
+    delay = max(entry["at"] - entry["due"] for entry in requests)
     assert out - 0.1 - delay < series["longest"] < out + 1.0 + delay
     assert not cluster.holder()
 

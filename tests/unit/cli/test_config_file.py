@@ -200,7 +200,7 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
         file.write_text("\n".join([*lines[:number], *(part.removeprefix("# ") for part in setting), *lines[end:]]))
         assert load_config(file) != before, line
         tried += 1
-    assert tried > 6
+    assert tried > 8
 
 
 def test_example_target_can_be_uncommented(tmp_path: Path) -> None:

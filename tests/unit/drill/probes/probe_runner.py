@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import selectors
 import time
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
 from drkit.drill.record import ProbeResult, Recorder, read_record
 from drkit.drill.resolved_scenario import Probe
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
     from pathlib import Path
 
     from drkit.drill.probes.probe_client import ProbeClient
@@ -21,6 +22,44 @@ if TYPE_CHECKING:
 WAIT_SECONDS = 60.0
 TIMEOUT = 0.3
 """For tests in which requests are meant to time out."""
+
+
+_Result = TypeVar("_Result")
+
+
+class _IdleClockSelector(selectors.DefaultSelector):
+    """Has a clock that advances only while the event loop waits, and never past its next timer."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        began = time.monotonic()
+        events = super().select(timeout)
+        waited = time.monotonic() - began
+        self.now += waited if timeout is None else min(waited, timeout)
+        return events
+
+
+class _PunctualLoop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        self._clock = _IdleClockSelector()
+        super().__init__(self._clock)
+
+    def time(self) -> float:
+        return self._clock.now
+
+
+def run_punctually(scenario: Coroutine[Any, Any, _Result]) -> _Result:
+    """Run a scenario with real sockets, on a clock by which a busy machine delays no timer."""
+    with asyncio.Runner(loop_factory=_PunctualLoop) as runner:
+        return runner.run(scenario)
+
+
+class _LoopRecorder(Recorder):
+    """Takes its times from the event loop's clock."""
+
+    def at(self) -> float:
+        return round(asyncio.get_running_loop().time() - self.start, 6)
 
 
 class ProbeRun:
@@ -85,7 +124,7 @@ async def run_probes(
         timeout: seconds before a request fails.
         session: whether to probe over a long-lived connection too.
     """
-    with Recorder(path, time.monotonic()) as recorder:
+    with _LoopRecorder(path, asyncio.get_running_loop().time()) as recorder:
         run = ProbeRun(recorder)
         writer = RecordWriter(recorder, run.errors.append)
         probes = {name: Probe(name, "of a test", name, every, timeout, None, session=session) for name in kinds}

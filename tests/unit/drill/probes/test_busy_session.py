@@ -13,7 +13,7 @@ from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, Record
 from drkit.drill.resolved_scenario import TCP, Probe
 from drkit.drill.verdict import EXCEEDED, PASSED
 from tests.unit.drill.probes.fake_servers import Target, postgresql
-from tests.unit.drill.probes.probe_runner import run_probes
+from tests.unit.drill.probes.probe_runner import run_probes, run_punctually
 from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
 from tests.unit.drill.record_builder import RecordBuilder
 
@@ -91,7 +91,7 @@ def _probe_slow_server(slow: SlowEcho, path: Path) -> None:
         ):
             await probe_run.until(lambda: len(probe_run.results(session=True)) >= 8)
 
-    asyncio.run(scenario())
+    run_punctually(scenario())
 
 
 def test_slow_session_sends_one_request_at_a_time_and_is_not_an_outage(tmp_path: Path) -> None:
@@ -102,7 +102,9 @@ def test_slow_session_sends_one_request_at_a_time_and_is_not_an_outage(tmp_path:
     assert {result.outcome for result in results} == {OK}, "queued requests would soon have timed out"
     assert slow.max_in_flight == 1
     assert all(earlier.at <= later.sent for earlier, later in pairwise(results)), "requests do not overlap"
-    assert all(earlier.sent < later.due for earlier, later in pairwise(results)), "delays do not accumulate"
+    assert all(earlier.sent < later.due for earlier, later in pairwise(results)), "requests are not queued"
+    worst = max(result.at - result.sent for result in results)
+    assert max(result.at - result.due for result in results) < worst + EVERY, "delays do not accumulate"
     numbers = sorted([result.number for result in results] + [request.number for request in skipped])
     assert numbers == list(range(len(numbers))), "every request is accounted for"
     for skip in skipped:

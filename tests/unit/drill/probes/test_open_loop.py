@@ -13,7 +13,7 @@ from drkit.drill.probes.sql_clients import create_sql_write_client
 from drkit.drill.record import FAILED, OK, SkippedRequest, read_record
 from tests.unit.drill.probes import fake_servers
 from tests.unit.drill.probes.fake_servers import SILENT, Target
-from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
+from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes, run_punctually
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,9 +53,10 @@ def test_hanging_target_does_not_delay_other_probes(tmp_path: Path) -> None:
                 await probe_run.until(lambda: [result for result in probe_run.results("bad") if result.session])
             return probe_run.results()
 
-    results = asyncio.run(scenario())
+    results = run_punctually(scenario())
     first_end = min(result.at for result in results if result.probe == "bad")
     before = [result for result in results if result.at < first_end]
+    assert len(before) > 30, "of two series, of about fifty each"
     first_sent = min(result.sent for result in results if result.probe == "bad")
     assert {result.session for result in before if result.sent > first_sent + 0.1} == {False, True}
     assert {result.outcome for result in before} == {OK}

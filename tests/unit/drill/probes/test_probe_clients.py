@@ -33,7 +33,7 @@ from drkit.drill.record import FAILED, OK, UNKNOWN
 from drkit.lab.workload.artifacts import generate_certificate
 from tests.unit.drill.probes import fake_servers
 from tests.unit.drill.probes.fake_servers import ERROR, SILENT, TRUNCATED, Target
-from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes
+from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes, run_punctually
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -110,11 +110,12 @@ class ProbeClientSuite(ABC):
                 async with run_probes(tmp_path / "record", {"p": self.kind(target.port)}, timeout=TIMEOUT) as probe_run:
                     results = await probe_run.wait_for_outcome(FAILED)
                 assert {result.message for result in results} == {"timeout"}
-                assert all(result.at - result.due >= TIMEOUT for result in results)
+                assert all(round(result.at - result.due, 6) >= TIMEOUT for result in results)
                 pairs = pairwise(probe_run.results(session=False))
                 assert any(later.sent < earlier.at for earlier, later in pairs), "requests do not wait for each other"
+                assert all(result.sent - result.due < TIMEOUT for result in results), "none waits for an earlier one"
 
-        asyncio.run(scenario())
+        run_punctually(scenario())
 
     def test_truncated_response_is_not_a_success(self, tmp_path: Path) -> None:
 
