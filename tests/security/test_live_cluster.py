@@ -87,7 +87,7 @@ def test_an_answering_health_url_stops_the_cutover(api: HetznerStandIn, started_
     with website() as url:
         cutover = CutoverSteps(reconfigured(started_restore.shared, health=[HealthUrl(url=url)]), timeout=0.2)
         with pytest.raises(PreflightFailed, match=f"not dead.*{url}"):
-            getattr(cutover, step)(started_restore.call(step))
+            cutover.actions()[step].run(started_restore.call(step))
     assert old_cluster.project_state(api) == before
 
 
