@@ -33,7 +33,7 @@ from drkit.backup.sources.from_config import read_dsn
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import get_if_exists, list_items
 from drkit.cluster.nodes import inventory
 from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
@@ -108,7 +108,7 @@ def collect_objects(api: KubeApi, now: datetime) -> AuditSnapshot:
     for resource in api.discover().resources:
         kind = qualified_kind(resource)
         if kind in KINDS:
-            by_kind[kind] = tuple(item for page in api.pages(resource.path) for item in page["items"])
+            by_kind[kind] = tuple(list_items(api, resource.path))
     return AuditSnapshot(taken=now, listed=by_kind)
 
 

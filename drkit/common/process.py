@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, TypeVar
 from weakref import WeakKeyDictionary
 
 from drkit.common.errors import RestoreFailed
@@ -50,6 +50,7 @@ _starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKey
 _children: set[subprocess.Popen[bytes]] = set()
 _stop_handlers: set[Callable[[], None]] = set()
 _children_lock = threading.Lock()
+_Value = TypeVar("_Value")
 _stopping = threading.Event()
 _interrupted = threading.Event()
 _spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
@@ -250,6 +251,14 @@ def pause(seconds: float) -> None:
     """Sleep, but raise ``KeyboardInterrupt`` as soon as drkit shuts down."""
     if _stopping.wait(seconds):
         raise KeyboardInterrupt
+
+
+def poll(read: Callable[[], _Value], *, until: Callable[[_Value], object], seconds: float, interval: float) -> _Value:
+    """Call ``read`` until its result satisfies ``until`` or ``seconds`` have passed, and return the last result."""
+    deadline = time.monotonic() + seconds
+    while not until(value := read()) and time.monotonic() <= deadline:
+        pause(interval)
+    return value
 
 
 def allow_spawning() -> None:

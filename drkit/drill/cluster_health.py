@@ -5,7 +5,6 @@ Problems that exist before a drill are a reason to refuse it, and are never attr
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
@@ -161,8 +160,7 @@ def _node_problem(node: Object) -> str:
 
 def is_etcd_voter(node: Object) -> bool:
     """Return whether a node's etcd member votes. Assume so if the node has no such condition."""
-    conditions = {fields.text(condition, "type") for condition in fields.items(node, "status", "conditions")}
-    return _VOTER not in conditions or fields.has_condition(node, _VOTER)
+    return not fields.condition(node, _VOTER) or fields.has_condition(node, _VOTER)
 
 
 def _pod_problem(pod: Object, now: datetime) -> str:
@@ -290,13 +288,16 @@ class PatchSurvivalCheck:
 
     def _find_lost(self, before: Mapping[int, str]) -> list[PatchResult]:
         """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
-        deadline = time.monotonic() + _OBSERVE_SECONDS
-        while True:
-            statuses = check_patches(self._api, self._patches) if before else ()
-            lost = [status for status in statuses if status.number in before and not status.in_effect]
-            if lost or not before or time.monotonic() > deadline:
-                return lost
-            process.pause(_PATCH_POLL_SECONDS)
+
+        def find_lost() -> list[PatchStatus]:
+            statuses = check_patches(self._api, self._patches)
+            return [status for status in statuses if status.number in before and not status.in_effect]
+
+        return (
+            process.poll(find_lost, until=bool, seconds=_OBSERVE_SECONDS, interval=_PATCH_POLL_SECONDS)
+            if before
+            else []
+        )
 
 
 def _describe_loss(status: PatchResult) -> str:

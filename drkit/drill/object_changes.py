@@ -123,7 +123,7 @@ def node_view(obj: Object) -> NodeView:
     return NodeView(
         fields.qualified_name(obj),
         ready=fields.has_condition(obj, "Ready"),
-        since=_readiness_changed_at(obj),
+        since=fields.text(fields.condition(obj, "Ready"), "lastTransitionTime"),
         taints=frozenset(
             (f"{fields.text(taint, 'key')}:{fields.text(taint, 'effect')}", fields.text(taint, "timeAdded"))
             for taint in fields.items(obj, "spec", "taints")
@@ -139,7 +139,7 @@ def pod_view(obj: Object) -> PodView:
         fields.text(obj, "metadata", "uid"),
         fields.text(obj, "spec", "nodeName"),
         ready=fields.has_condition(obj, "Ready"),
-        since=_readiness_changed_at(obj),
+        since=fields.text(fields.condition(obj, "Ready"), "lastTransitionTime"),
         owner=owning_workload(obj),
         terminating=bool(deletion_timestamp),
         deleted_at=_deletion_requested_at(
@@ -208,13 +208,6 @@ def _deletion_requested_at(deletion_timestamp: str, grace: int) -> str:
         return format_timestamp(parse_timestamp(deletion_timestamp) - timedelta(seconds=grace))
     except (ValueError, OverflowError):
         return deletion_timestamp
-
-
-def _readiness_changed_at(obj: Object) -> str:
-    for condition in fields.items(obj, "status", "conditions"):
-        if fields.text(condition, "type") == "Ready":
-            return fields.text(condition, "lastTransitionTime")
-    return ""
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
@@ -316,12 +315,12 @@ def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[s
     """
     session = primary.connect()
     try:
-        deadline = time.monotonic() + _CATCH_UP_SECONDS
-        while True:
-            streaming = {str(name) for (name,) in session.execute(_STREAMING_QUERY)}
-            lagging = [replica for replica in replicas if replica not in streaming]
-            if not lagging or time.monotonic() > deadline:
-                return lagging
-            process.pause(_POLL_SECONDS)
+        streaming = process.poll(
+            lambda: {str(name) for (name,) in session.execute(_STREAMING_QUERY)},
+            until=lambda names: names.issuperset(replicas),
+            seconds=_CATCH_UP_SECONDS,
+            interval=_POLL_SECONDS,
+        )
+        return [replica for replica in replicas if replica not in streaming]
     finally:
         session.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
@@ -274,11 +273,8 @@ class SuiteRunner:
 
     def _wait_for_api(self) -> bool:
         with self._reporter.task("waiting for the cluster's API"):
-            deadline = time.monotonic() + _API_TIMEOUT
-            while not self._api_is_up():
-                if time.monotonic() > deadline:
-                    return False
-                process.pause(1.0)
+            if not process.poll(self._api_is_up, until=bool, seconds=_API_TIMEOUT, interval=1.0):
+                return False
         return True
 
     def _require_clean(self) -> None:

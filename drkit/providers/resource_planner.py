@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
@@ -43,11 +44,6 @@ LAB_BALANCER = "balancer"
 _EXAMPLES = {"server_type": "cx23", "location": "fsn1", "image": "debian-13"}
 _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
-
-
-def server_location(raw: Raw) -> Raw:
-    """Return a server's location. Older API documents have it only under ``datacenter``."""
-    return raw.get("location") or (raw.get("datacenter") or {}).get("location") or {}
 
 
 def parse_network(raw: Raw) -> DesiredNetwork:
@@ -247,10 +243,10 @@ class _ResourcePlanner:
             node_name=node.name,
             role=node.role,
             server_type=self._resolve_setting(
-                "server_type", node, target.server_type, (raw.get("server_type") or {}), kind
+                "server_type", node, target.server_type, fields.text(raw, "server_type", "name"), kind
             ),
             image=self._image(node) if image is None else image,
-            location=self._resolve_setting("location", node, target.location, server_location(raw), location),
+            location=self._resolve_setting("location", node, target.location, project.server_location(raw), location),
             labels={**naming.without_drkit_labels(raw.get("labels") or {}), naming.NODE_NAME: node.name},
             firewalls=self._firewalls(node) if any(has_public.values()) else (),
             placement_group=self._placement_group(raw),
@@ -262,9 +258,9 @@ class _ResourcePlanner:
         )
 
     def _resolve_setting(
-        self, key: str, node: _Node, configured: str | None, recorded: Raw, default: str | None
+        self, key: str, node: _Node, configured: str | None, recorded: str, default: str | None
     ) -> str:
-        value = configured or recorded.get("name") or default
+        value = configured or recorded or default
         if value is None:
             raise self._not_recorded_error(key, node)
         return str(value)

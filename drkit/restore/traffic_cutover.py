@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import time
 from contextlib import suppress
+from operator import not_
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
@@ -71,17 +71,15 @@ class CutoverSteps:
             )
         if load_balancer is None:
             return {}
-        deadline = time.monotonic() + self._timeout
-        while True:
-            statuses = infra.provider.target_health(infra.desired)
-            unhealthy = unhealthy_targets(statuses, load_balancer.targets)
-            if not unhealthy:
-                break
-            if time.monotonic() > deadline:
-                _require_healthy_ports(load_balancer.name, statuses, unhealthy, self._timeout)
-                call.warn(f"load balancer {load_balancer.name}: {', '.join(unhealthy)}")
-                break
-            process.pause(_POLL_SECONDS)
+        statuses = process.poll(
+            lambda: infra.provider.target_health(infra.desired),
+            until=lambda current: not unhealthy_targets(current, load_balancer.targets),
+            seconds=self._timeout,
+            interval=_POLL_SECONDS,
+        )
+        if unhealthy := unhealthy_targets(statuses, load_balancer.targets):
+            _require_healthy_ports(load_balancer.name, statuses, unhealthy, self._timeout)
+            call.warn(f"load balancer {load_balancer.name}: {', '.join(unhealthy)}")
         return {
             "name": load_balancer.name,
             "addresses": list(load_balancer.addresses),
@@ -97,17 +95,16 @@ class CutoverSteps:
         """
         addresses = self._ingress_addresses(call)
         urls = [check.url for check in self._infra.context.config.health]
-        deadline = time.monotonic() + self._timeout
-        while True:
-            problems = [problem for url in urls if (problem := _check_any_address(url, addresses))]
-            if not problems:
-                return {"healthy": urls, "addresses": list(addresses)}
-            if time.monotonic() > deadline:
-                raise RestoreFailed(
-                    "\n".join([f"not healthy after {self._timeout:.0f} s:", *problems]),
-                    "investigate with kubectl; DNS records were not changed",
-                )
-            process.pause(_POLL_SECONDS)
+
+        def find_problems() -> list[str]:
+            return [problem for url in urls if (problem := _check_any_address(url, addresses))]
+
+        if problems := process.poll(find_problems, until=not_, seconds=self._timeout, interval=_POLL_SECONDS):
+            raise RestoreFailed(
+                "\n".join([f"not healthy after {self._timeout:.0f} s:", *problems]),
+                "investigate with kubectl; DNS records were not changed",
+            )
+        return {"healthy": urls, "addresses": list(addresses)}
 
     def dns(self, call: StepCall) -> dict[str, Any]:
         """Point the DNS names at the new cluster, recording the old values first.

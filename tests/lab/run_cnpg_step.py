@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.cli.common import set_up
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.progress import PlainReporter
 from drkit.points.archive_reader import stream_archive
@@ -23,7 +24,6 @@ from drkit.restore.databases import cnpg_recreate, load_and_verify, target_datab
 from drkit.restore.databases.load_and_verify import DumpOrigin
 from drkit.restore.databases.staging_database import application_name
 from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
-from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.stale_objects import SECRETS
 from drkit.restore.objects import owners
 

@@ -25,7 +25,7 @@ from drkit.audit.rules.rule import (
     shell_command,
 )
 from drkit.cluster.kube import fields
-from drkit.providers.hetzner.project import selector_matches
+from drkit.providers.hetzner.project import target_matches
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -73,20 +73,8 @@ def _server_firewalls(context: RuleInput, server: dict[str, Any]) -> list[dict[s
     return [
         firewall
         for firewall in context.snapshot.hetzner_resources("firewalls")
-        if any(_applies_to(resource, server) for resource in fields.items(firewall, "applied_to"))
+        if any(target_matches(resource, server) for resource in fields.items(firewall, "applied_to"))
     ]
-
-
-def _applies_to(resource: Any, server: dict[str, Any]) -> bool:
-    match fields.text(resource, "type"):
-        case "server":
-            return bool(fields.at(resource, "server", "id") == server.get("id"))
-        case "label_selector":
-            return selector_matches(
-                fields.text(resource, "label_selector", "selector"), fields.mapping(server, "labels")
-            )
-        case _:
-            return False
 
 
 def _public_servers(context: RuleInput) -> Iterator[tuple[str, dict[str, Any]]]:

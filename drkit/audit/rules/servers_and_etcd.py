@@ -22,6 +22,7 @@ from drkit.audit.settings.kubernetes_timing import read_k3s_args, read_server_ve
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.common.text_format import join_host_port
+from drkit.providers.hetzner.project import server_location
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -131,15 +132,11 @@ def _check_node_readiness(context: RuleInput) -> Iterator[Finding]:
             )
 
 
-def _server_location(server: dict[str, Any]) -> str:
-    return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
-
-
 def _node_location(context: RuleInput, node: Object) -> str:
     """Return a node's location from the provider or the zone label; empty if unknown."""
     for server in context.snapshot.hetzner_resources("servers"):
         if fields.text(server, "name") == fields.name(node):
-            return _server_location(server)
+            return server_location(server)
     return fields.labels(node).get(_ZONE_LABEL, "")
 
 
@@ -161,8 +158,8 @@ def _check_shared_host(context: RuleInput) -> Iterator[Finding]:
         for server in context.snapshot.hetzner_resources("servers")
         if fields.text(server, "name") in context.settings.servers
     ]
-    locations = [_server_location(server) for server in servers]
-    colocated = [server for server in servers if locations.count(_server_location(server)) > 1]
+    locations = [server_location(server) for server in servers]
+    colocated = [server for server in servers if locations.count(server_location(server)) > 1]
     if len(servers) >= _MIN_HA_SERVERS and any(
         fields.number(server, "placement_group", "id") is None for server in colocated
     ):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from drkit.audit.settings.kubernetes_timing import WORKLOAD_KINDS
 from drkit.audit.settings.timing_model import HealthCheckTiming, IngressRoute, TimingValue
 from drkit.cluster.kube import fields
-from drkit.providers.hetzner.project import resource_addresses, selector_matches
+from drkit.providers.hetzner.project import resource_addresses, target_matches
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -70,23 +70,8 @@ def target_nodes(snapshot: AuditSnapshot, balancer: dict[str, Any]) -> Iterator[
 
 
 def _target_servers(target: Any, servers: Iterable[dict[str, Any]]) -> list[str]:
-    match fields.text(target, "type"):
-        case "server":
-            server_id = fields.at(target, "server", "id")
-            return [fields.text(server, "name") for server in servers if server.get("id") == server_id]
-        case "label_selector":
-            selector = fields.text(target, "label_selector", "selector")
-            return [
-                fields.text(server, "name")
-                for server in servers
-                if selector_matches(selector, fields.mapping(server, "labels"))
-            ]
-        case "ip":
-            address = fields.text(target, "ip", "ip")
-            names = [fields.text(server, "name") for server in servers if address in resource_addresses(server)]
-            return names or [address]
-        case _:
-            return []
+    names = [fields.text(server, "name") for server in servers if target_matches(target, server)]
+    return [fields.text(target, "ip", "ip")] if fields.text(target, "type") == "ip" and not names else names
 
 
 def _node_for_server(snapshot: AuditSnapshot, server: str, servers: Iterable[dict[str, Any]]) -> str:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import list_if_served, list_items
 from drkit.cluster.nodes import inventory
 from drkit.cluster.volume_claims import CLAIMS, VOLUMES, find_network_volumes
 from drkit.common.errors import DrkitError, SourceFailed
@@ -63,7 +63,7 @@ class TopologySource:
     def _nodes(self) -> list[dict[str, Any]]:
         if self.kube is None:
             return []
-        nodes = [node for page in self.kube.pages("/api/v1/nodes") for node in page["items"]]
+        nodes = list_items(self.kube, "/api/v1/nodes")
         return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
 
     def _network_volumes(self) -> list[dict[str, Any]]:

@@ -11,6 +11,7 @@ from drkit.backup.sources.commands import CommandSource
 from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster import volume_claims
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import list_items
 from drkit.cluster.nodes import volume_archive
 from drkit.cluster.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.common.errors import SourceFailed
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from drkit.backup.sources.source import Source, SourceStream
-    from drkit.cluster.kube.api import KubeApi, Object
+    from drkit.cluster.kube.api import KubeApi
     from drkit.cluster.nodes.node import Node
     from drkit.cluster.volume_claims import Claim, UncoveredVolume
     from drkit.common.config.sections import VolumeSelector
@@ -71,10 +72,6 @@ class ClaimSource:
             archive = node.open(volume_archive.archive_command(directory.path))
             with filter_output(archive, lambda _: _copy_and_fingerprint) as stream:
                 yield _VolumeStream(stream, self.name, directory, started, facts)
-
-
-def _list_all(api: KubeApi, path: str) -> list[Object]:
-    return [item for page in api.pages(path) for item in page["items"]]
 
 
 def _copy_and_fingerprint(incoming: PipeReader, write: Write) -> dict[str, Any]:
@@ -151,7 +148,7 @@ def claim_sources(
     Raises:
         SourceFailed: the claims cannot be listed.
     """
-    all_claims = _list_all(api, volume_claims.CLAIMS) if any(entry.claim is None for entry in entries) else []
+    all_claims = list_items(api, volume_claims.CLAIMS) if any(entry.claim is None for entry in entries) else []
     return [
         ClaimSource(claim, api, node, vaults)
         for claim, vaults in volume_claims.select_claims(entries, all_claims).items()
@@ -177,10 +174,10 @@ def find_uncovered_volumes(sources: Collection[Source]) -> tuple[list[UncoveredV
     backed_up.update(*(source.covered_claims() for source in sources if isinstance(source, CommandSource)))
     try:
         return volume_claims.find_uncovered_volumes(
-            _list_all(kube, volume_claims.VOLUMES),
-            _list_all(kube, volume_claims.CLAIMS),
-            _list_all(kube, "/api/v1/pods"),
-            _list_all(kube, "/apis/apps/v1/statefulsets"),
+            list_items(kube, volume_claims.VOLUMES),
+            list_items(kube, volume_claims.CLAIMS),
+            list_items(kube, "/api/v1/pods"),
+            list_items(kube, "/apis/apps/v1/statefulsets"),
             covered,
             backed_up,
         ), []

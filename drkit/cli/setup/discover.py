@@ -355,7 +355,7 @@ def match_project(resources: project.ProjectResources, machines: Sequence[Discov
     )
     return DiscoveredProject(
         server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
-        location=_most_common(_location(server) for server in servers),
+        location=_most_common(project.server_location(server) for server in servers),
         image=_most_common(fields.text(server, "image", "name") for server in servers),
         load_balancer=fields.text(balancer, "name"),
         balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
@@ -370,11 +370,6 @@ def _target_ids(balancer: Any) -> set[int]:
         target for entry in fields.items(balancer, "targets") for target in (entry, *fields.items(entry, "targets"))
     ]
     return {fields.integer(entry, "server", "id") for entry in targets} - {0}
-
-
-def _location(server: Any) -> str:
-    """Return a server's location. Older API responses have it only under ``datacenter``."""
-    return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
 
 
 def _single_or_none(candidates: list[Any]) -> Any:

@@ -62,10 +62,14 @@ def strings(obj: Any, *path: str) -> dict[str, str]:
     return {key: value for key, value in mapping(obj, *path).items() if isinstance(value, str)}
 
 
+def condition(obj: Any, kind: str) -> dict[str, Any]:
+    """Return the status condition of this type, or an empty mapping."""
+    return next((entry for entry in items(obj, "status", "conditions") if text(entry, "type") == kind), {})
+
+
 def has_condition(obj: Any, kind: str) -> bool:
     """Return whether a status condition is ``True``."""
-    conditions = items(obj, "status", "conditions")
-    return any(text(entry, "type") == kind and text(entry, "status") == "True" for entry in conditions)
+    return condition(obj, kind).get("status") == "True"
 
 
 def name(obj: Object) -> str:
@@ -76,6 +80,11 @@ def name(obj: Object) -> str:
 def namespace(obj: Object) -> str:
     """Return ``metadata.namespace``, which is empty for cluster-scoped objects."""
     return text(obj, "metadata", "namespace")
+
+
+def namespaced_name(obj: Object) -> tuple[str, str]:
+    """Return the namespace and the name."""
+    return namespace(obj), name(obj)
 
 
 def qualified_name(obj: Object) -> str:

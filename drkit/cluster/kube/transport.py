@@ -23,6 +23,7 @@ from drkit import __version__
 from drkit.cluster.kube.kubeconfig import CredentialProvider, official_client
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable
+from drkit.common.text_format import join_host_port
 
 if TYPE_CHECKING:
     import ssl
@@ -348,5 +349,4 @@ def shutdown_socket(sock: socket.socket) -> None:
 
 def host_and_port(endpoint: ApiEndpoint) -> str:
     """Return ``host:port`` for use in a URL."""
-    host = f"[{endpoint.host}]" if ":" in endpoint.host else endpoint.host
-    return f"{host}:{endpoint.port}"
+    return join_host_port(endpoint.host, endpoint.port)

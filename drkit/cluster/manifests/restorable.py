@@ -285,10 +285,7 @@ def _skip_api_service(_: Object, metadata: Mapping[str, Any]) -> str:
 
 
 def _has_name_conflict(definition: Object) -> bool:
-    return any(
-        (fields.text(condition, "type"), fields.text(condition, "status")) == ("NamesAccepted", "False")
-        for condition in fields.items(definition, "status", "conditions")
-    )
+    return fields.condition(definition, "NamesAccepted").get("status") == "False"
 
 
 def _skip_definition(obj: Object, _: Mapping[str, Any]) -> str:

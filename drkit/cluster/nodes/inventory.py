@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.k3s import API_PORT, node_api_port
+from drkit.cluster.kube.api import list_items
 from drkit.cluster.nodes.node import WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
@@ -65,7 +66,7 @@ class ClusterMember:
 
 def list_nodes(api: KubeApi) -> list[Object]:
     """Return the cluster's Node objects."""
-    return [node for page in api.pages(NODES) for node in page["items"]]
+    return list_items(api, NODES)
 
 
 def merge_members(configured: Sequence[Server], node_objects: Iterable[Object]) -> tuple[ClusterMember, ...]:

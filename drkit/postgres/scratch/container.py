@@ -23,7 +23,7 @@ from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import pid_exists, workspace
 from drkit.postgres.programs import wait_until_ready
-from drkit.postgres.scratch.server import ScratchServer, initdb_command, postgres_command
+from drkit.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -99,13 +99,7 @@ def docker_cli(environment: Mapping[str, str]) -> DockerCli:
 
 @contextmanager
 def start_container_server(
-    major: int,
-    image: str,
-    parent: Path | None,
-    reporter: Reporter,
-    seed: ScratchSeed | None = None,
-    *,
-    settings: Mapping[str, str] | None = None,
+    major: int, image: str, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
 ) -> Iterator[ScratchServer]:
     """Start a scratch server in a container. Leaving the block deletes the container and its data.
 
@@ -129,10 +123,10 @@ def start_container_server(
         dumps.mkdir()
         dumps.chmod(0o755)
         log = root / "log"
-        recovery = seed.prepare(dumps / "seed", directory, copy_to=_DATA) if seed else ""
+        start = seed if isinstance(seed, EmptySeed) else seed.prepare(dumps / "seed", directory, copy_to=_DATA)
         with log.open("wb") as output:
             running = process.spawn(
-                [*docker.command, *run_arguments(root.name, image, directory, dumps, recovery, settings=settings)],
+                [*docker.command, *run_arguments(root.name, image, directory, dumps, start)],
                 env=process.clean_environment(),
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -142,7 +136,7 @@ def start_container_server(
             scratch = ScratchServer(
                 major, directory, dumps, lambda program: _client_command(docker, root.name, program)
             )
-            if seed is not None:
+            if not isinstance(seed, EmptySeed):
                 yield seed.wait(scratch, dumps, running, log)
                 return
             _require_server(scratch, image, running, log)
@@ -159,19 +153,11 @@ def _workspace_parent(parent: Path | None) -> Path:
     return Path(tempfile.gettempdir()).absolute()
 
 
-def run_arguments(
-    name: str,
-    image: str,
-    directory: Path,
-    dumps: Path,
-    recovery: str = "",
-    *,
-    settings: Mapping[str, str] | None = None,
-) -> list[str]:
+def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: EmptySeed | str = EMPTY) -> list[str]:
     """Return the arguments for a container without network, privileges or logs.
 
     ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
-    ``recovery`` is a script that starts the server on a base backup.
+    ``start`` describes an empty server, or is a script that starts one on a base backup.
     """
     path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
     options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", f"{LABEL}={_owner_id()}"]
@@ -179,11 +165,11 @@ def run_arguments(
     options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
     options += ["--mount", f'type=bind,"source={path}","target={path}"']
     options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
-    empty_server = postgres_command("postgres", _DATA, directory, settings)
-    script = _SCRIPT.format(
-        initdb="" if recovery else shlex.join(initdb_command("initdb", _DATA)),
-        postgres=shlex.join(["sh", "-c", recovery] if recovery else empty_server),
-    )
+    if isinstance(start, EmptySeed):
+        initdb, server = initdb_command("initdb", _DATA), postgres_command("postgres", _DATA, directory, start.settings)
+    else:
+        initdb, server = [], ["sh", "-c", start]
+    script = _SCRIPT.format(initdb=shlex.join(initdb), postgres=shlex.join(server))
     return [*options, image, "-c", script]
 
 

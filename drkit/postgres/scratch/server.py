@@ -111,6 +111,16 @@ def postgres_command(program: str, data: str, directory: Path, extra: Mapping[st
 
 
 @dataclass(frozen=True, kw_only=True)
+class EmptySeed:
+    """The start of a scratch server that initdb creates, with ``settings`` in addition to the usual ones."""
+
+    settings: Mapping[str, str]
+
+
+EMPTY = EmptySeed(settings={})
+
+
+@dataclass(frozen=True, kw_only=True)
 class ScratchSeed:
     """The base backup, WAL and settings from which a scratch server recovers.
 

@@ -20,10 +20,10 @@ from drkit.common.state import workspace
 from drkit.postgres import programs
 from drkit.postgres.programs import START_SECONDS, wait_until_ready
 from drkit.postgres.scratch import container, sandbox_command
-from drkit.postgres.scratch.server import ScratchServer, initdb_command, postgres_command
+from drkit.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterator
     from contextlib import AbstractContextManager
 
     from drkit.common.config.sections import PostgresqlConfig
@@ -32,11 +32,13 @@ if TYPE_CHECKING:
     from drkit.postgres.scratch.server import ScratchSeed
 
 
-_TIMESCALEDB_SETTINGS = {
-    "shared_preload_libraries": "timescaledb",
-    "timescaledb.max_background_workers": "0",
-    "timescaledb.telemetry_level": "off",
-}
+_WITH_TIMESCALEDB = EmptySeed(
+    settings={
+        "shared_preload_libraries": "timescaledb",
+        "timescaledb.max_background_workers": "0",
+        "timescaledb.telemetry_level": "off",
+    }
+)
 _DICTIONARIES = Path("/var/cache/postgresql")
 _SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace in it is private
 
@@ -48,9 +50,7 @@ def start_local_server(
     bin_dirs: tuple[Path, ...],
     parent: Path | None,
     sandbox: Sandbox,
-    seed: ScratchSeed | None = None,
-    *,
-    settings: Mapping[str, str] | None = None,
+    seed: ScratchSeed | EmptySeed = EMPTY,
 ) -> Iterator[ScratchServer]:
     """Start a sandboxed server from ``bin_dir``. Leaving the block deletes the server and its data.
 
@@ -71,13 +71,13 @@ def start_local_server(
             return [*sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets), str(path)]
 
         argv = sandbox.prefix(read=[*_installation_dirs(bin_dir), _DICTIONARIES], write=[directory])
-        argv += _prepare_data(bin_dir, directory, sandbox.user, seed, settings)
+        argv += _prepare_data(bin_dir, directory, sandbox.user, seed)
         log.touch(mode=0o600)
         with log.open("wb") as output:
             running = process.spawn(argv, stdout=output, stderr=output)
         try:
             scratch = ScratchServer(major, directory, dumps, client)
-            if seed is not None:
+            if not isinstance(seed, EmptySeed):
                 yield seed.wait(scratch, sockets, running, log)
                 return
             wait_until_ready(scratch.dsn("postgres"), running, log)
@@ -86,14 +86,12 @@ def start_local_server(
             process.stop(running, grace_period=START_SECONDS)
 
 
-def _prepare_data(
-    bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | None, settings: Mapping[str, str] | None
-) -> list[str]:
+def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | EmptySeed) -> list[str]:
     """Create the server's files and return the command that starts it."""
     data = directory / "data"
-    if seed is None:
+    if isinstance(seed, EmptySeed):
         _run_initdb(bin_dir, data, user)
-        return postgres_command(str(bin_dir / "postgres"), str(data), directory, settings)
+        return postgres_command(str(bin_dir / "postgres"), str(data), directory, seed.settings)
     os.chown(directory, os.geteuid(), -1)  # no other process may change paths while drkit writes
     script = seed.prepare(data, directory)
     if user is not None:
@@ -144,21 +142,14 @@ def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
 
 
 def start_scratch_server(
-    major: int,
-    config: PostgresqlConfig,
-    parent: Path | None,
-    reporter: Reporter,
-    seed: ScratchSeed | None = None,
-    *,
-    settings: Mapping[str, str] | None = None,
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
 ) -> AbstractContextManager[ScratchServer]:
     """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
 
     Args:
         major: the exact major version, since a restore into another version would not verify this one.
         parent: the staging directory, if configured.
-        seed: a base backup to recover. Without it, the server is empty.
-        settings: additional settings of an empty server.
+        seed: a base backup to recover, or the settings of an empty server.
 
     Raises:
         PreflightFailed: neither sandboxed programs nor a container are available for this version.
@@ -168,14 +159,14 @@ def start_scratch_server(
     if bin_dir is not None:
         try:
             sandbox = sandbox_command.find_sandbox()
-            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed, settings=settings)
+            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
         except PreflightFailed as error:
             if not container.engine_version():
                 raise PreflightFailed(
                     f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
                 ) from error
     image = config.scratch_image_for(major)
-    return container.start_container_server(major, image, parent, reporter, seed, settings=settings)
+    return container.start_container_server(major, image, parent, reporter, seed)
 
 
 @contextmanager
@@ -184,11 +175,11 @@ def start_for_extensions(
 ) -> Iterator[ScratchServer]:
     """Start an empty scratch server that preloads what these extensions need, if it is installed."""
     with ExitStack() as stack:
-        settings = _TIMESCALEDB_SETTINGS if "timescaledb" in extensions else None
+        seed = _WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
         try:
-            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, settings=settings))
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
         except DrkitError:
-            if settings is None:
+            if seed is EMPTY:
                 raise
             scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
         yield scratch

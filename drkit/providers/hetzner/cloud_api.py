@@ -262,11 +262,8 @@ class HetznerApi:
 
     def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
         """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
-        deadline = time.monotonic() + self.timeout
-        while not condition():
-            if time.monotonic() > deadline:
-                raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
-            process.pause(self.pause)
+        if not process.poll(condition, until=bool, seconds=self.timeout, interval=self.pause):
+            raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
 
     def _retry(self, send: Callable[..., RawResource], method: str, url: str, **options: Any) -> RawResource:
         """Send a request, retrying with backoff while the API is busy or unreachable."""

@@ -141,6 +141,11 @@ def resource_addresses(resource: Any) -> set[str]:
     return {*public, *private} - {""}
 
 
+def server_location(server: Any) -> str:
+    """Return the name of a server's location. Older documents have it only under ``datacenter``."""
+    return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
+
+
 def target_ipv6(target: Mapping[str, Any]) -> str:
     """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
     address: str = (target.get("server") or {}).get("ip") or ""
@@ -151,15 +156,15 @@ def _routes_to_any(balancer: Mapping[str, Any], servers: Iterable[Mapping[str, A
     return any(target_matches(target, server) for target in balancer.get("targets", []) for server in servers)
 
 
-def target_matches(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
+def target_matches(target: Any, server: Mapping[str, Any]) -> bool:
     """Return whether a target of a load balancer or firewall selects the server."""
-    match target.get("type"):
+    match fields.text(target, "type"):
         case "server":
-            return bool(target["server"]["id"] == server["id"])
+            return bool(fields.at(target, "server", "id") == server.get("id"))
         case "label_selector":
-            return selector_matches(target["label_selector"]["selector"], server.get("labels") or {})
+            return selector_matches(fields.text(target, "label_selector", "selector"), fields.mapping(server, "labels"))
         case "ip":
-            return target["ip"]["ip"] in resource_addresses(server)
+            return fields.text(target, "ip", "ip") in resource_addresses(server)
         case _:
             return False
 

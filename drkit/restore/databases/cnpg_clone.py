@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import os
 import shlex
-import time
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -203,11 +202,12 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
     # The policy comes before the pod.
     for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical["image"])[::-1], strict=True):
         api.create(path.rpartition("/")[0], manifest)
-    deadline = time.monotonic() + _START_SECONDS
-    while fields.text(api.get(paths[0]), "status", "phase") != "Running":
-        if time.monotonic() > deadline:
-            raise SourceFailed(f"the pod {name} did not start")
-        process.pause(1.0)
+
+    def is_running() -> bool:
+        return fields.text(api.get(paths[0]), "status", "phase") == "Running"
+
+    if not process.poll(is_running, until=bool, seconds=_START_SECONDS, interval=1.0):
+        raise SourceFailed(f"the pod {name} did not start")
     _upload_files(api, cluster, physical)
     _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
 

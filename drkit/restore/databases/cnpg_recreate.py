@@ -21,11 +21,10 @@ from urllib.parse import quote
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Operation, get_if_exists, perform_operation
+from drkit.cluster.kube.api import Operation, get_if_exists, list_items, perform_operation
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
-from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.restore.objects.owners import FORMER_OWNERS
 

@@ -12,12 +12,13 @@ import time
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import datetime
 from functools import partial
+from operator import not_
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
 from drkit.cluster.kube import api_errors, fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exists, perform_operation
+from drkit.cluster.kube.api import get_if_exists, list_if_served, list_items, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import is_port_open
@@ -31,7 +32,7 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from contextlib import ExitStack
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
@@ -263,14 +264,14 @@ def wait_for_nodes(api: KubeApi, names: Iterable[str], seconds: float, *, networ
         RestoreFailed: the wait timed out.
     """
     expected = list(names)
-    deadline = time.monotonic() + seconds
-    while unready := _unready_nodes(api, expected, network=network):
-        if time.monotonic() > deadline:
-            raise RestoreFailed(
-                f"after {seconds:.0f} s these nodes are not ready: {', '.join(unready)}",
-                "check the logs on these nodes: journalctl -u k3s, or -u k3s-agent",
-            )
-        process.pause(_POLL_SECONDS)
+    unready = process.poll(
+        lambda: _unready_nodes(api, expected, network=network), until=not_, seconds=seconds, interval=_POLL_SECONDS
+    )
+    if unready:
+        raise RestoreFailed(
+            f"after {seconds:.0f} s these nodes are not ready: {', '.join(unready)}",
+            "check the logs on these nodes: journalctl -u k3s, or -u k3s-agent",
+        )
 
 
 def _unready_nodes(api: KubeApi, names: Iterable[str], *, network: bool) -> list[str]:
@@ -288,17 +289,8 @@ def is_node_ready(node: Object | None, *, network: bool = True) -> bool:
         network: if false, also accept a node that is only waiting for the pod network. The kubelet reports that in the
             condition's message (k8s.io/kubernetes, pkg/kubelet/kubelet.go).
     """
-    conditions = fields.items(node, "status", "conditions")
-    ready = [condition for condition in conditions if condition.get("type") == "Ready"]
-    return any(
-        condition.get("status") == "True" or (not network and str(condition.get("message", "")).startswith(_NO_NETWORK))
-        for condition in ready
-    )
-
-
-def list_items(api: KubeApi, path: str) -> Sequence[Object]:
-    """Return the items of all pages of a list request."""
-    return [item for page in api.pages(path) for item in page["items"]]
+    ready = fields.condition(node, "Ready")
+    return ready.get("status") == "True" or (not network and fields.text(ready, "message").startswith(_NO_NETWORK))
 
 
 def report_image_pulls(

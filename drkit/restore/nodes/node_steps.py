@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster import k3s, referenced_files
+from drkit.cluster.kube.api import list_items
 from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_host_port
@@ -20,7 +21,6 @@ from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_graph import NodeDetails, PendingDataDetails
 from drkit.restore.extract_files import output_name
 from drkit.restore.nodes import cluster_api, install_k3s, stale_objects
-from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_replacement import (
     SKIP_FILE_CONTENT,
     OldNode,

@@ -151,12 +151,8 @@ def _describe(kind: Resource, obj: Object) -> str:
     return f"{kind.kind} {fields.qualified_name(obj)}"
 
 
-def _namespaced_name(obj: Object) -> tuple[str, str]:
-    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
-
-
 def _path(kind: Resource, obj: Object) -> str:
-    return kind.object_path(*_namespaced_name(obj))
+    return kind.object_path(*fields.namespaced_name(obj))
 
 
 def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operation]:
@@ -197,16 +193,16 @@ def _objects_to_recreate(
 ) -> dict[str, Object]:
     """Return the lost claims, after their static volumes, whose node affinity cannot be patched."""
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if _namespaced_name(claim) in lost_claims}
+    names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if fields.namespaced_name(claim) in lost_claims}
     volumes = {
         fields.name(volume): strip_generated_fields(moved)
         for volume in objects[VOLUMES]
         if fields.name(volume) in names and (moved := move_static_volume(volume, request.successors)) != volume
     }
     return volumes | {
-        "/".join(_namespaced_name(claim)): strip_generated_fields(claim)
+        "/".join(fields.namespaced_name(claim)): strip_generated_fields(claim)
         for claim in objects[CLAIMS]
-        if _namespaced_name(claim) in lost_claims
+        if fields.namespaced_name(claim) in lost_claims
     }
 
 
@@ -214,7 +210,10 @@ def _recorded_claims(objects: ObjectsByKind, request: CleanupRequest) -> dict[st
     """Return the claims that this restore has recorded, or None if it has no record yet."""
     for config_map in objects[CONFIG_MAPS]:
         data = config_map.get("data") or {}
-        if _namespaced_name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD) and data.get("restore") == request.restore:
+        if (
+            fields.namespaced_name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD)
+            and data.get("restore") == request.restore
+        ):
             claims: dict[str, Object] = json.loads(data.get("claims", "{}"))
             return claims
     return None
@@ -326,15 +325,17 @@ def _recreate_claims(
 ) -> Iterator[Operation]:
     """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
     lost_claims = {(volume.namespace, volume.claim) for volume in lost}
-    deleted = {_namespaced_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)}
+    deleted = {
+        fields.namespaced_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)
+    }
     deleted -= request.ignored_claims
     for claim in objects[CLAIMS]:
         has_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
-        if _namespaced_name(claim) in lost_claims | deleted:
+        if fields.namespaced_name(claim) in lost_claims | deleted:
             yield from _delete(CLAIMS, claim)
         elif (
             has_node
-            and _namespaced_name(claim) not in request.ignored_claims
+            and fields.namespaced_name(claim) not in request.ignored_claims
             and not fields.text(claim, "spec", "volumeName")
         ):
             yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
@@ -343,19 +344,19 @@ def _recreate_claims(
         ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
         if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
             yield from _delete(VOLUMES, volume)
-    existing = {_namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
+    existing = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
     to_recreate = {**_objects_to_recreate(objects, request, lost), **(_recorded_claims(objects, request) or {})}
-    existing |= {_namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
+    existing |= {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
     for obj in to_recreate.values():
         kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
-        if _namespaced_name(obj) not in existing:
+        if fields.namespaced_name(obj) not in existing:
             yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj)
 
 
 def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
     """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
     for secret in objects[SECRETS]:
-        namespace, name = _namespaced_name(secret)
+        namespace, name = fields.namespaced_name(secret)
         if namespace == _KUBE_SYSTEM and name.endswith(_NODE_PASSWORD_SUFFIX) and _predates_backup(secret, request):
             yield from _delete(SECRETS, secret)
     for lease in objects[LEASES]:

@@ -10,7 +10,6 @@ import copy
 import hashlib
 import json
 import re
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -239,11 +238,12 @@ class ObjectApplier:
             )
         uid = str(live["metadata"].get("uid") or "")
         self.api.delete(path, uid=uid)
-        deadline = time.monotonic() + _DELETE_SECONDS
-        while (current := get_if_exists(self.api, path)) is not None and current["metadata"].get("uid") == uid:
-            if time.monotonic() > deadline:
-                raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
-            process.pause(_POLL_SECONDS)
+
+        def is_deleted() -> bool:
+            return (current := get_if_exists(self.api, path)) is None or current["metadata"].get("uid") != uid
+
+        if not process.poll(is_deleted, until=bool, seconds=_DELETE_SECONDS, interval=_POLL_SECONDS):
+            raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
         self._write(path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)
 

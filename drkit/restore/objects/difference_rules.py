@@ -190,9 +190,8 @@ def find_losses(pair: ObjectPair, list_events: Callable[[str], Iterable[Object]]
 
 
 def _describe_refused_pods(workload: Object, running: int, list_events: Callable[[str], Iterable[Object]]) -> str:
-    for condition in fields.items(workload, "status", "conditions"):
-        if (fields.text(condition, "type"), fields.text(condition, "status")) == ("ReplicaFailure", "True"):
-            return _format_reason(condition)
+    if fields.has_condition(workload, "ReplicaFailure"):
+        return _format_reason(fields.condition(workload, "ReplicaFailure"))
     # The other controllers only record an Event, which remains after the cause is fixed.
     return "" if running else _find_failure(workload, {"FailedCreate"}, list_events)
 

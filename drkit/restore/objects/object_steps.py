@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import threading
-import time
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import get_if_exists, list_items
 from drkit.cluster.manifests import read_export, restorable
 from drkit.cluster.manifests.apply_order import ApplyPhase, can_be_operator
 from drkit.common import process
@@ -28,7 +27,6 @@ from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.restore_report import DIFFERING_OBJECTS
 from drkit.restore.engine.step_graph import DumpDetails, PendingDataDetails, PostgresDetails
 from drkit.restore.nodes import cluster_api, stale_objects
-from drkit.restore.nodes.cluster_api import list_items
 from drkit.restore.nodes.node_steps import NODE_READY_SECONDS
 from drkit.restore.nodes.server_access import node_successors
 from drkit.restore.objects import owners, readiness
@@ -395,13 +393,12 @@ class ObjectSteps:
         self, api: KubeApi, objects: SpooledObjects, transform: Transform, refused: Collection[ObjectEntry]
     ) -> ObjectVerification:
         """Compare until only refused objects are missing, or the time is up."""
-        deadline = time.monotonic() + _COMPLETE_SECONDS
-        while True:
-            comparison = verify_objects(api, objects, transform)
-            missing = find_missing(objects, comparison)
-            if time.monotonic() > deadline or all(entry in refused for entry in missing):
-                return comparison
-            process.pause(_POLL_SECONDS)
+        return process.poll(
+            lambda: verify_objects(api, objects, transform),
+            until=lambda comparison: all(entry in refused for entry in find_missing(objects, comparison)),
+            seconds=_COMPLETE_SECONDS,
+            interval=_POLL_SECONDS,
+        )
 
     def _comparable(self, obj: Object, admit: Transform) -> Object | None:
         """Skip CloudNativePG Clusters, which differ by design, and bare pods that were lost with their node."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists, list_if_served
@@ -11,7 +11,7 @@ from drkit.common import process
 from drkit.restore.objects.object_selection import ADDONS, CHARTS, parse_k3s_components
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
     from drkit.cluster.kube.api import Discovery, KubeApi, Object
     from drkit.restore.objects.object_selection import K3sComponents, ObjectEntry
@@ -124,7 +124,7 @@ def unestablished_reason(obj: Object | None) -> str:
     if obj is None:
         return "it no longer exists"
     for kind in ("NamesAccepted", "Established"):
-        condition = _condition(obj, kind)
+        condition = fields.condition(obj, kind)
         if condition.get("status") != "True":
             return f"not {kind}: {condition.get('message') or 'the API server has not processed it yet'}"
     return ""
@@ -151,13 +151,8 @@ def unready_reason(obj: Object) -> str:
         updated, ready = fields.integer(status, "updatedReplicas"), fields.integer(status, "availableReplicas")
     if min(updated, ready) >= desired:
         return ""
-    message = _condition(obj, "Available").get("message")
+    message = fields.condition(obj, "Available").get("message")
     return f"{ready} of {desired} pods are ready" + (f": {message}" if message else "")
-
-
-def _condition(obj: Object, kind: str) -> Mapping[str, Any]:
-    conditions = fields.items(obj, "status", "conditions")
-    return next((condition for condition in conditions if fields.text(condition, "type") == kind), {})
 
 
 class PollBackoff:

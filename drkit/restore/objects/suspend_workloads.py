@@ -286,23 +286,19 @@ def find_database_references(
     credentials = set[NamespacedName]()
     owners = set[NamespacedName]()
     for cluster in clusters:
-        namespace, name = _namespaced_name(cluster)
+        namespace, name = fields.namespaced_name(cluster)
         owners.add((namespace, name))
         services |= {(namespace, name + suffix) for suffix in _SERVICE_SUFFIXES}
         services |= {(namespace, service) for service in _managed_services(cluster)}
         credentials |= {(namespace, name + suffix) for suffix in _SECRET_SUFFIXES}
         credentials |= {(namespace, secret_name) for secret_name in _login_secrets(cluster.get("spec") or {})}
     for secret in secrets:
-        namespace, name = _namespaced_name(secret)
+        namespace, name = fields.namespaced_name(secret)
         references = secret["metadata"].get("ownerReferences") or []
         if any(owner.get("kind") == "Cluster" and (namespace, owner.get("name")) in owners for owner in references):
             credentials.add((namespace, name))
-    services |= {_namespaced_name(pooler) for pooler in poolers}
+    services |= {fields.namespaced_name(pooler) for pooler in poolers}
     return DatabaseReferences(frozenset(services), frozenset(credentials), external_hosts)
-
-
-def _namespaced_name(obj: Object) -> NamespacedName:
-    return obj["metadata"].get("namespace", ""), obj["metadata"]["name"]
 
 
 def _managed_services(cluster: Object) -> Iterator[str]:
@@ -334,10 +330,10 @@ def find_database_clients(
     namespace (Kubernetes, "DNS for Services and Pods").
     """
     texts = {
-        ("configMap", *_namespaced_name(config_map)): "\n".join(_config_map_texts(config_map))
+        ("configMap", *fields.namespaced_name(config_map)): "\n".join(_config_map_texts(config_map))
         for config_map in config_maps
     }
-    texts |= {("secret", *_namespaced_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
+    texts |= {("secret", *fields.namespaced_name(secret)): "\n".join(_secret_texts(secret)) for secret in secrets}
     return {object_identity(workload) for workload in workloads if _uses_database(workload, references, texts)}
 
 
