@@ -8,10 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
-from drkit.providers.hetzner import project
+from drkit.providers.hetzner import old_servers, project
+from drkit.providers.hetzner.shared_resources import describe_network
 from drkit.providers.provider import (
     AGENT,
     SERVER,
@@ -21,7 +23,6 @@ from drkit.providers.provider import (
     DesiredNetwork,
     DesiredResources,
     DesiredServer,
-    OldServer,
     ServerFallback,
     SshKey,
 )
@@ -46,23 +47,15 @@ _DEFAULTS = {"lab": ("node", "node", "lab"), "ssh": ("host", "", "")}
 """Server type, image and location for providers that offer no choice."""
 
 
-def server_location(raw: Raw) -> Raw:
-    """Return a server's location. Older API documents have it only under ``datacenter``."""
-    return raw.get("location") or (raw.get("datacenter") or {}).get("location") or {}
-
-
 def parse_network(raw: Raw) -> DesiredNetwork:
     """Convert an API document into a desired network."""
     from hcloud.networks import NetworkRoute, NetworkSubnet  # noqa: PLC0415 - slow to import
 
-    subnets = [NetworkSubnet.from_dict(subnet) for subnet in raw.get("subnets", ())]
-    return DesiredNetwork(
-        name=raw["name"],
-        ip_range=raw["ip_range"],
-        subnets=tuple(subnet for subnet in subnets if subnet.type != "vswitch"),
-        routes=tuple(NetworkRoute.from_dict(route) for route in raw.get("routes", ())),
-        vswitches=tuple(subnet for subnet in subnets if subnet.type == "vswitch"),
+    subnets, routes = (
+        map(NetworkSubnet.from_dict, raw.get("subnets", ())),
+        map(NetworkRoute.from_dict, raw.get("routes", ())),
     )
+    return describe_network(raw["name"], raw["ip_range"], list(subnets), list(routes))
 
 
 def parse_firewall(raw: Raw) -> DesiredFirewall:
@@ -88,14 +81,8 @@ def parse_load_balancer(raw: Raw, new_location: str | None, targets: tuple[str, 
         private=any(target.get("use_private_ip") for target in raw.get("targets", ())),
         public=bool((raw.get("public_net") or {}).get("enabled", True)),
         managed_by_cluster=_CLOUD_CONTROLLER_LABEL in (raw.get("labels") or {}),
-        ipv6=any(target_ipv6(target) for target in raw.get("targets", ())),
+        ipv6=any(project.target_ipv6(target) for target in raw.get("targets", ())),
     )
-
-
-def target_ipv6(target: Raw) -> str:
-    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
-    address: str = (target.get("server") or {}).get("ip") or ""
-    return address if ":" in address else ""
 
 
 def _service_body(raw: Raw) -> Raw:
@@ -193,7 +180,10 @@ class _ResourcePlanner:
             alternatives=tuple(
                 ServerFallback(fallback.server_type, fallback.location) for fallback in self._target.alternatives
             ),
-            old_servers=self._old_servers(),
+            old_servers=old_servers.select_old_servers(
+                {str(node["name"]): frozenset(self._node_addresses(node)) for node in self._kube_nodes},
+                {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())},
+            ),
             replace=self._replace,
             volumes=tuple(volume["id"] for volume in self._recorded.get("volumes", ())),
             old_resources=tuple(
@@ -203,18 +193,6 @@ class _ResourcePlanner:
                 if "id" in resource
             ),
         )
-
-    def _old_servers(self) -> tuple[OldServer, ...]:
-        """Return an old server for each node, matched by name.
-
-        Nodes report their own addresses. Matching by address would let a compromised node have any server in the
-        project powered off.
-        """
-        ids = {str(server["name"]): server["id"] for server in self._recorded.get("servers", ())}
-        if not self._kube_nodes:  # the backup selected the servers by their configured names
-            return tuple(OldServer(name, server_id) for name, server_id in ids.items())
-        node_addresses = ((str(node["name"]), frozenset(self._node_addresses(node))) for node in self._kube_nodes)
-        return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in node_addresses)
 
     def _node_addresses(self, node: Raw) -> set[str]:
         """Return the addresses of the Node object and of the host. They differ if the cluster uses a VPN."""
@@ -267,10 +245,10 @@ class _ResourcePlanner:
             node_name=node.name,
             role=node.role,
             server_type=self._resolve_setting(
-                "server_type", node, target.server_type, (raw.get("server_type") or {}), kind
+                "server_type", node, target.server_type, fields.text(raw, "server_type", "name"), kind
             ),
             image=self._image(node) if image is None else image,
-            location=self._resolve_setting("location", node, target.location, server_location(raw), location),
+            location=self._resolve_setting("location", node, target.location, project.server_location(raw), location),
             labels={**naming.without_drkit_labels(raw.get("labels") or {}), naming.NODE_NAME: node.name},
             firewalls=self._firewalls(node) if any(has_public.values()) else (),
             placement_group=self._placement_group(raw),
@@ -282,9 +260,9 @@ class _ResourcePlanner:
         )
 
     def _resolve_setting(
-        self, key: str, node: _Node, configured: str | None, recorded: Raw, default: str | None
+        self, key: str, node: _Node, configured: str | None, recorded: str, default: str | None
     ) -> str:
-        value = configured or recorded.get("name") or default
+        value = configured or recorded or default
         if value is None:
             raise self._not_recorded_error(key, node)
         return str(value)

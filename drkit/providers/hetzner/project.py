@@ -67,10 +67,10 @@ def read_project(token: str, endpoint: str) -> ProjectResources:
     api = HetznerApi(token, endpoint, PlainReporter(), timeout=0)
     try:
         with parsing_responses():
-            project = {collection: api.list_all(collection) for collection in COLLECTIONS}
+            project = {collection: api.list_raw(collection) for collection in COLLECTIONS}
             for zone in project["zones"]:
                 if zone["mode"] == "primary":  # the API refuses to list the records of a secondary zone
-                    zone["rrsets"] = api.list_all(f"zones/{zone['id']}/rrsets")
+                    zone["rrsets"] = api.list_raw(f"zones/{zone['id']}/rrsets")
     except ProviderFailed as error:
         raise SourceFailed(error.message, _TOKEN_HINT if error.code else "") from error
     return project
@@ -141,19 +141,30 @@ def resource_addresses(resource: Any) -> set[str]:
     return {*public, *private} - {""}
 
 
+def server_location(server: Any) -> str:
+    """Return the name of a server's location. Older documents have it only under ``datacenter``."""
+    return fields.text(server, "location", "name") or fields.text(server, "datacenter", "location", "name")
+
+
+def target_ipv6(target: Mapping[str, Any]) -> str:
+    """Return the IPv6 address of a load balancer's server target, or "" if it uses IPv4."""
+    address: str = (target.get("server") or {}).get("ip") or ""
+    return address if ":" in address else ""
+
+
 def _routes_to_any(balancer: Mapping[str, Any], servers: Iterable[Mapping[str, Any]]) -> bool:
     return any(target_matches(target, server) for target in balancer.get("targets", []) for server in servers)
 
 
-def target_matches(target: Mapping[str, Any], server: Mapping[str, Any]) -> bool:
+def target_matches(target: Any, server: Mapping[str, Any]) -> bool:
     """Return whether a target of a load balancer or firewall selects the server."""
-    match target.get("type"):
+    match fields.text(target, "type"):
         case "server":
-            return bool(target["server"]["id"] == server["id"])
+            return bool(fields.at(target, "server", "id") == server.get("id"))
         case "label_selector":
-            return selector_matches(target["label_selector"]["selector"], server.get("labels") or {})
+            return selector_matches(fields.text(target, "label_selector", "selector"), fields.mapping(server, "labels"))
         case "ip":
-            return target["ip"]["ip"] in resource_addresses(server)
+            return fields.text(target, "ip", "ip") in resource_addresses(server)
         case _:
             return False
 
