@@ -289,7 +289,7 @@ class PatchSurvivalCheck:
     def _find_lost(self, before: Mapping[int, str]) -> list[PatchResult]:
         """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
 
-        def find_lost() -> list[PatchStatus]:
+        def find_lost() -> list[PatchResult]:
             statuses = check_patches(self._api, self._patches)
             return [status for status in statuses if status.number in before and not status.in_effect]
 
