@@ -288,16 +288,14 @@ class PatchSurvivalCheck:
 
     def _find_lost(self, before: Mapping[int, str]) -> list[PatchResult]:
         """Return the patches that are lost now or within ``_OBSERVE_SECONDS``."""
+        if not before:
+            return []
 
-        def find_lost() -> list[PatchStatus]:
+        def find_lost() -> list[PatchResult]:
             statuses = check_patches(self._api, self._patches)
             return [status for status in statuses if status.number in before and not status.in_effect]
 
-        return (
-            process.poll(find_lost, until=bool, seconds=_OBSERVE_SECONDS, interval=_PATCH_POLL_SECONDS)
-            if before
-            else []
-        )
+        return process.poll(find_lost, until=bool, seconds=_OBSERVE_SECONDS, interval=_PATCH_POLL_SECONDS)
 
 
 def _describe_loss(status: PatchResult) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import dns_records, load_balancer, servers, volumes
+from drkit.providers.hetzner import cloud_volumes, dns_records, load_balancer, servers
 from drkit.providers.hetzner.cloud_api import find_by_id, is_created_by, kind_name, labels_of
 from drkit.providers.hetzner.shared_resources import created_servers
 from drkit.providers.provider import REMOVED, RETAINED, REVERTED, ResourceResult
@@ -75,7 +75,7 @@ def _select_resources(api: HetznerApi, selector: str) -> Iterator[tuple[str, Any
     """Yield the kind and model of each matching resource. Each kind is listed only when its turn comes."""
     for collection in _DELETION_ORDER:
         resources = getattr(api.client, collection)
-        get_all = partial(volumes.fetch_volumes, api) if collection == "volumes" else resources.get_all
+        get_all = partial(cloud_volumes.fetch_volumes, api) if collection == "volumes" else resources.get_all
         for resource in get_all(label_selector=selector):
             yield kind_name(resources), resource
 
@@ -88,8 +88,8 @@ def _revert_old_servers(api: HetznerApi, changed: str) -> Iterator[ResourceResul
         _revert_balancer(api, balancer)
         balancer.update(labels=naming.unmark_changed(labels_of(balancer)))
         yield ResourceResult("load balancer", str(balancer.name), REVERTED)
-    for volume in volumes.fetch_volumes(api, label_selector=changed):
-        yield volumes.revert_volume(api, volume)
+    for volume in cloud_volumes.fetch_volumes(api, label_selector=changed):
+        yield cloud_volumes.revert_volume(api, volume)
     for server in api.client.servers.get_all(label_selector=changed):
         name = naming.original_state(labels_of(server))["name"]
         server.update(name=name, labels=naming.unmark_changed(labels_of(server)))
@@ -98,9 +98,9 @@ def _revert_old_servers(api: HetznerApi, changed: str) -> Iterator[ResourceResul
 
 def _retained_volumes(api: HetznerApi, server_ids: Collection[int | None]) -> Iterator[ResourceResult]:
     """Yield the unlabeled volumes of the servers to delete. They may hold the only copy of their data."""
-    for volume in volumes.fetch_volumes(api) if server_ids else ():
+    for volume in cloud_volumes.fetch_volumes(api) if server_ids else ():
         is_marked = {naming.CREATED_BY, naming.CHANGED_BY} & labels_of(volume).keys()
-        if volumes.attached_server(volume) in server_ids and not is_marked:
+        if cloud_volumes.attached_server(volume) in server_ids and not is_marked:
             yield ResourceResult("volume", str(volume.name), RETAINED)
 
 

@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import destroy, dns_records, load_balancer, old_servers, server_types, servers, volumes
+from drkit.providers.hetzner import (
+    cloud_volumes,
+    destroy,
+    dns_records,
+    load_balancer,
+    old_servers,
+    server_types,
+    servers,
+)
 from drkit.providers.hetzner.cloud_api import (
     HetznerApi,
     find_by_id,
@@ -106,12 +114,12 @@ class HetznerProvider:
     def list_volumes(self) -> dict[str, ProviderVolume]:
         """Return the project's volumes by CSI volume handle."""
         with parsing_responses():
-            return volumes.list_volumes(self._api)
+            return cloud_volumes.list_volumes(self._api)
 
     def take_over_volumes(self, desired: DesiredResources) -> None:
         with parsing_responses():
             old_servers.detach_volumes(self._api, desired)
-            volumes.require_attachable(self._api, desired)
+            cloud_volumes.require_attachable(self._api, desired)
 
     def fence(self, desired: DesiredResources) -> tuple[OldServerStatus, ...]:
         with parsing_responses():

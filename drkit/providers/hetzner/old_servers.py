@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner import load_balancer, servers, volumes
+from drkit.providers.hetzner import cloud_volumes, load_balancer, servers
 from drkit.providers.hetzner.cloud_api import find_by_name, is_created_by, labels_of
 from drkit.providers.provider import OldServer, OldServerStatus
 
@@ -81,11 +81,11 @@ def detach_volumes(api: HetznerApi, desired: DesiredResources) -> None:
     Hetzner's CSI driver does not attach a volume that is attached elsewhere, so its pods would wait forever
     (github.com/hetznercloud/csi-driver, internal/api/volume.go).
     """
-    existing = volumes.fetch_volumes(api) if desired.volumes else []
+    existing = cloud_volumes.fetch_volumes(api) if desired.volumes else []
     cluster_volumes = [volume for volume in existing if volume.id in desired.volumes]
     for _, server in _find_old_servers(api, desired) if cluster_volumes else ():
         for volume in cluster_volumes:
-            if server is None or volumes.attached_server(volume) != server.id:
+            if server is None or cloud_volumes.attached_server(volume) != server.id:
                 continue
             if server.status != "off":
                 problem = f"the volume {volume.name} is attached to {server.name}, which is not off"
