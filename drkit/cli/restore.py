@@ -82,7 +82,9 @@ def restore(
         list[str] | None,
         typer.Option(metavar="ID", help="Stop unless the vaults have this point: detects a rollback; may be repeated."),
     ] = None,
-    plan: Annotated[bool, typer.Option("--plan", help="Show the steps without running them.")] = False,
+    plan: Annotated[
+        bool, typer.Option("--plan", help="Only show the steps. Exit with 16 if they would be refused.")
+    ] = False,
     resume: Annotated[bool, typer.Option("--resume", help="Continue the last restore to this target.")] = False,
     replace: Annotated[
         bool,
@@ -163,6 +165,8 @@ def restore(
             run_table_restore(planner, request, table_request, to=to, as_json=as_json)
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
+    if not (to or into or reap):
+        raise restore_options.missing_target_error(load_config(find_config(config_file)))
     if reap:
         from drkit.cli.restore_command import run_reap
 
