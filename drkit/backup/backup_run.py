@@ -146,7 +146,7 @@ class BackupRun:
                 entries = self._store_all(request.sources, ready, failed)
                 outcome = self._seal(request, self._build_descriptor(request, point, adjusted, entries), signer, ready)
             except KeyboardInterrupt:
-                self._roll_back()
+                self._remove_own_archives()
                 self._remove_markers(ready, point)
                 raise Interrupted("interrupted; the archives of this run were removed") from None
             self._remove_markers((name for name in ready if not self._writers[name].full), point)
@@ -319,7 +319,7 @@ class BackupRun:
             transient=transient,
         )
 
-    def _roll_back(self) -> None:
+    def _remove_own_archives(self) -> None:
         """Remove this run's archives. If that fails, the next run finds the marker file and removes them."""
         process.allow_spawning()
         for writer in self._writers.values():

@@ -70,7 +70,7 @@ class VaultWriter:
     ) -> None:
         self.vault = vault
         self.archives: list[str] = []
-        """The archives stored so far, for a rollback."""
+        """The archives stored so far, which an interrupted run removes."""
         self.vault_error: DrkitError | None = None
         """The error that made the vault unusable for this run."""
         self.error_to_report: DrkitError | None = None

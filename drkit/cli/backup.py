@@ -104,7 +104,7 @@ def back_up(
     sealed = config.sealing != "later"
     _print_outcome(outcome, wal_results, as_json=as_json, sealed=sealed)
     if sealed and not as_json:
-        if not outcome.complete:
+        if not outcome.complete or outcome.incomplete_in:
             print_line("next: find the cause: drkit check")
         elif suggest_verify:
             print_line("next: test a restore: drkit verify --deep")

@@ -60,7 +60,7 @@ def ensure_load_balancer(api: HetznerApi, desired: DesiredResources) -> Provisio
     return ProvisionedLoadBalancer(spec.name, public or servers.private_addresses(balancer), outcome, spec.targets)
 
 
-def find_adopted(api: HetznerApi, desired: DesiredResources) -> BoundLoadBalancer | None:
+def find_preexisting(api: HetznerApi, desired: DesiredResources) -> BoundLoadBalancer | None:
     """Return the cluster's load balancer if it exists and is older than the restore."""
     balancer = find_by_name(api.client.load_balancers, desired.balancer.name) if desired.balancer else None
     return None if balancer is None or is_created_by(balancer, desired.restore_id) else balancer
@@ -87,7 +87,7 @@ def exclude_new_servers(api: HetznerApi, desired: DesiredResources) -> None:
 
     Each such selector is replaced with the servers that it matches now, so current traffic is unaffected.
     """
-    balancer = find_adopted(api, desired)
+    balancer = find_preexisting(api, desired)
     if balancer is None:
         return
     existing = api.client.servers.get_all()

@@ -63,7 +63,7 @@ def _find_old_servers(api: HetznerApi, desired: DesiredResources) -> Iterator[tu
 
 def fence(api: HetznerApi, desired: DesiredResources) -> None:
     """Remove the old servers from the load balancer, power them off, and detach their volumes."""
-    balancer = load_balancer.find_adopted(api, desired)
+    balancer = load_balancer.find_preexisting(api, desired)
     existing = [server for _, server in _find_old_servers(api, desired) if server is not None]
     if balancer is not None:
         load_balancer.record_original_state(api, balancer, desired.restore_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import ConfigurationError
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
@@ -12,6 +12,7 @@ from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from hcloud.deprecation import DeprecationInfo
     from hcloud.images import BoundImage
     from hcloud.load_balancer_types import BoundLoadBalancerType
 
@@ -169,7 +170,8 @@ def find_image(api: HetznerApi, name: str, architecture: str) -> BoundImage | No
 
 def removal_date(offer: BoundImage | BoundLoadBalancerType) -> datetime | None:
     """Return when a type or image becomes unavailable, if Hetzner has announced that."""
-    return offer.deprecation.unavailable_after if offer.deprecation else None
+    deprecation = cast("DeprecationInfo | None", offer.deprecation)  # hcloud's annotation includes an empty dict
+    return deprecation.unavailable_after if deprecation else None
 
 
 def is_retired(offer: BoundImage | BoundLoadBalancerType) -> bool:
