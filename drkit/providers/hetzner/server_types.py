@@ -169,7 +169,7 @@ def find_image(api: HetznerApi, name: str, architecture: str) -> BoundImage | No
 
 def removal_date(offer: BoundImage | BoundLoadBalancerType) -> datetime | None:
     """Return when a type or image becomes unavailable, if Hetzner has announced that."""
-    return offer.deprecation.unavailable_after if offer.deprecation else None
+    return getattr(offer.deprecation, "unavailable_after", None)  # hcloud leaves an empty deprecation unparsed
 
 
 def is_retired(offer: BoundImage | BoundLoadBalancerType) -> bool:
