@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
@@ -12,7 +12,6 @@ from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from hcloud.deprecation import DeprecationInfo
     from hcloud.images import BoundImage
     from hcloud.load_balancer_types import BoundLoadBalancerType
 
