@@ -80,10 +80,11 @@ def export(
         lines = [f"written: {printable(str(path))}" for path in (result.bundle, result.printable) if path is not None]
         lines += [f"items: {len(result.items)}, recipients: {len(result.recipients)}", f"SHA-256: {result.sha256}"]
         lines += [_describe_missing(missing.name, missing.reason) for missing in result.missing]
-        lines += [
-            "next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY",
-            "then move the bundle and the private key off this machine, to two places",
-        ]
+        if result.missing:
+            lines.append("next: provide what is not included, and export again")
+        else:
+            lines.append("next: test that it opens the vaults: drkit keys check --identity PRIVATE_KEY")
+            lines.append("then move the bundle and the private key off this machine, to two places")
         print_lines(lines)
     if result.missing:
         raise typer.Exit(3)

@@ -361,6 +361,8 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
         text = "the escrow bundle is on the same disk as the keys"
         hint = f"copy it off this machine, then delete {escrow.local_file}"
     else:
+        if escrow.has_old_config:
+            yield StatusFinding("escrow", NOTE, "the escrow bundle has the current keys, but an older drkit.yaml", hint)
         return
     yield StatusFinding("escrow", AT_RISK, text, hint)
 

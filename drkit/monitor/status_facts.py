@@ -178,6 +178,8 @@ class EscrowFacts:
     _: KW_ONLY
     has_recipients: bool = True
     """Whether the configuration names a public key to encrypt a bundle to."""
+    has_old_config: bool = False
+    """Whether the configuration has changed since the export."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -376,7 +378,7 @@ def _ran_to_end(report: object) -> bool:
 def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
     """Return the state of the last escrow bundle from the local record, without contacting a vault.
 
-    Only changed keys make a bundle outdated; a changed configuration does not. ``drkit check`` is more thorough.
+    ``drkit check`` also compares the Borg keys.
 
     Returns:
         None inside a pod, which exports no bundle.
@@ -391,7 +393,8 @@ def read_escrow_facts(config: Config, config_text: str) -> EscrowFacts | None:
     except ConfigurationError as error:
         return EscrowFacts(last.created, error=error.message)
     local_file = last.file if is_on_same_disk_as_keys(config, Path(last.file)) else ""
-    return EscrowFacts(last.created, tuple(name for name in newer if name != CONFIG), last.missing, local_file)
+    keys = tuple(name for name in newer if name != CONFIG)
+    return EscrowFacts(last.created, keys, last.missing, local_file, has_old_config=CONFIG in newer)
 
 
 def find_onsite_vaults(config: Config, copies: Iterable[SourceEntry]) -> dict[str, str]:

@@ -73,16 +73,6 @@ def build_tables(assessment: StatusAssessment) -> Iterator[StatusTable]:
             yield table._replace(rows=rows)
 
 
-def format_headline(assessment: StatusAssessment) -> str:
-    """Return the verdict and its main reason as one line."""
-    worst = [finding for finding in assessment.findings if finding.severity == assessment.verdict]
-    if not worst:
-        return f"{assessment.facts.status.cluster}: {assessment.verdict.upper()}"
-    more = sum(finding.severity != NOTE for finding in assessment.findings) - 1
-    rest = f" (and {more} more)" if more else ""
-    return f"{assessment.facts.status.cluster}: {assessment.verdict.upper()}: {worst[0].text}{rest}"
-
-
 def summarize_activity(assessment: StatusAssessment) -> list[tuple[str, str]]:
     """Return a label and a value for the last verifications, the last restore and the escrow bundle."""
     facts = assessment.facts
@@ -248,7 +238,7 @@ def _jobs_table(assessment: StatusAssessment) -> StatusTable:
 
 def render_status_text(assessment: StatusAssessment, *, brief: bool = False) -> Iterator[str]:
     """Yield the lines of the terminal report, starting with the verdict. ``brief`` leaves out most tables."""
-    yield printable(format_headline(assessment))
+    yield printable(f"{assessment.facts.status.cluster}: {assessment.verdict.upper()}")
     shown = count_shown(len(assessment.findings), _MAX_FINDINGS)
     for finding in assessment.findings[:shown]:
         mark = "-" if finding.severity == NOTE else "!"

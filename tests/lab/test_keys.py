@@ -221,6 +221,7 @@ def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, s
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
     assert "NOT INCLUDED: clusters.spare.token" in owner.check(owner.site.path / "b.age")
     assert "NOT INCLUDED: clusters.spare.token" in result.out
+    assert result.out.endswith("and export again\n")
     manifest = json.loads(owner.decrypt(owner.site.path / "b.age")["manifest.json"])
     assert [entry["name"] for entry in manifest["missing"]] == ["clusters.spare.token"]
     owner.site.environment["NO_SUCH_VARIABLE"] = "a token of Hetzner"

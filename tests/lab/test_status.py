@@ -74,8 +74,10 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert [kind for kind, _ in _drain_messages(receiver)] == ["failure"]
 
     site.run("backup")
-    first = site.run("status", expect=24).out.splitlines()[0]
-    assert first.endswith("AT RISK: no backup has been verified by a restore (and 1 more)")
+    verdict, *lines = site.run("status", expect=24).out.splitlines()
+    assert verdict.endswith(": AT RISK")
+    risks = [line.removeprefix("  ! ") for line in lines if line.startswith("  ! ")]
+    assert risks == ["no backup has been verified by a restore", NO_ESCROW]
     site.run("notify")
     [(kind, message)] = _drain_messages(receiver)
     assert kind == "failure"
@@ -83,7 +85,7 @@ def test_status_tracks_backup_verification_escrow_and_vault_loss(
     assert "resolved after" in message
 
     site.run("verify", "--deep")
-    assert site.run("status", expect=24).out.splitlines()[0].endswith(f"AT RISK: {NO_ESCROW}")
+    assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_ESCROW}"]
     _export_and_move(site)
     assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
     status = site.run("status", "--json").json()

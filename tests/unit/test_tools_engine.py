@@ -22,16 +22,16 @@ ENGINE = Path(__file__).parents[2] / "tools/engine"
 NOBODY = 65534
 
 
-def run(directory: Path, socket_name: str) -> subprocess.CompletedProcess[str]:
+def run(directory: Path, socket_name: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Run ``tools/engine`` unprivileged. A copy is used because the checkout may not be world-readable."""
     copy = directory / "tools/engine"
     copy.parent.mkdir(mode=0o755)
     shutil.copyfile(ENGINE, copy)
     copy.chmod(0o755)
-    drop = ["setpriv", f"--reuid={NOBODY}", "--clear-groups"] if os.geteuid() == 0 else []
+    drop = [str(shutil.which("setpriv")), f"--reuid={NOBODY}", "--clear-groups"] if os.geteuid() == 0 else []
     return subprocess.run(
         [*drop, str(copy)],
-        env={**os.environ, "DOCKER_HOST": f"unix://{directory / socket_name}"},
+        env={**os.environ, "DOCKER_HOST": f"unix://{directory / socket_name}", **variables},
         capture_output=True,
         text=True,
         timeout=60,
@@ -86,3 +86,10 @@ def test_missing_engine_suggests_starting_or_installing_it(directory: Path) -> N
     result = run(directory, "none.sock")
     assert result.returncode == 1
     assert "sudo tools/engine" in result.stderr or "install it" in result.stderr
+
+
+def test_missing_python_is_not_mistaken_for_a_stopped_engine(directory: Path) -> None:
+    for program in ("bash", "dirname"):
+        (directory / program).symlink_to(str(shutil.which(program)))
+    result = run(directory, "none.sock", PATH=str(directory))
+    assert (result.returncode, "apt install python3" in result.stderr) == (1, True)

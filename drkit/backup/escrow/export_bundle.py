@@ -222,7 +222,7 @@ class EscrowComparison:
         if self.last is None:
             return "no escrow: if this machine is lost, so are the keys to the backups"
         if self.differences:
-            return f"the escrow of {self.last.created} is older than the keys: {'; '.join(self.differences)}"
+            return f"the escrow of {self.last.created} is out of date: {'; '.join(self.differences)}"
         if self.last.missing:
             return f"the escrow of {self.last.created} is missing {', '.join(self.last.missing)}"
         return f"exported {self.last.created}, and nothing has changed since"

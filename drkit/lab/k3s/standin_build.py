@@ -199,7 +199,7 @@ def compile_module(
     ):
         if all(path.exists() for path in programs.values()):
             return programs
-        report(f"compiling {', '.join(programs)}; this takes a few minutes and is cached")
+        report(f"compiling {', '.join(programs)}; this takes about five minutes, and is cached")
         with workspace(_program_cache()) as directory:
             source = directory / "source"
             shutil.copytree(module.source, source)
@@ -208,7 +208,7 @@ def compile_module(
             _run_build(module, _prepare_build(module, source, report, base_image), source, report)
             for name, path in programs.items():
                 (source / "out" / name).replace(path)
-        report(f"built {module.name}")
+        report(f"compiled {', '.join(programs)}")
     return programs
 
 
@@ -264,7 +264,7 @@ def _run_build(module: GoModule, argv: list[str], source: Path, report: Callable
     stderr = process.TailReader(cast("IO[bytes]", child.stderr))
     try:
         for elapsed in _wait_with_progress(child.poll):
-            report(f"still building {module.name}: {elapsed:.0f} s")
+            report(f"still compiling {', '.join(module.programs)}: {elapsed:.0f} s")
     finally:
         process.stop(child)
     if child.returncode != 0:

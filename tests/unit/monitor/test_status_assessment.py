@@ -223,7 +223,7 @@ def test_only_what_was_loaded_into_a_server_is_called_restored(kind: str, method
 
 def test_first_line_has_the_verdict_and_output_has_no_escape_codes() -> None:
     lines = list(status_report.render_status_text(assess_status(make_facts(point(NOON, [source(), source(EVIL)])))))
-    assert lines[0] == "docfast: AT RISK: no backup has been verified by a restore"
+    assert lines[:2] == ["docfast: AT RISK", "  ! no backup has been verified by a restore"]
     assert "\x1b" not in "\n".join(lines)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from drkit.common import state
 from drkit.common.config.model import Config
-from drkit.monitor.status_assessment import AT_RISK, assess_status
+from drkit.monitor.status_assessment import AT_RISK, NOTE, assess_status
 from drkit.monitor.status_facts import EscrowFacts, find_onsite_vaults, is_on_network
 from drkit.schedule.job_records import lock_name, read_scheduler_facts
 from tests.unit.builders import source
@@ -55,3 +55,8 @@ def test_next_backup_must_be_scheduled() -> None:
 @pytest.mark.parametrize("flaw", [{"missing": ("k3s-token",)}, {"local_file": "/root/b.age"}, {"error": "bad key"}])
 def test_flawed_escrow_is_a_risk(flaw: dict[str, Any]) -> None:
     assert risks(escrow=EscrowFacts("2026-03-01T00:00:00Z", **flaw)) == ["escrow"]
+
+
+def test_older_configuration_in_the_escrow_is_only_a_note() -> None:
+    result = assess_status(make_facts(GOOD_POINT, escrow=EscrowFacts("2026-03-01T00:00:00Z", has_old_config=True)))
+    assert (finding_keys(result, AT_RISK), finding_keys(result, NOTE)) == ([], ["escrow"])
