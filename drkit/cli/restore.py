@@ -166,7 +166,7 @@ def restore(
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
     if not (to or into or reap):
-        raise restore_options.missing_target_error(load_config(find_config(config_file)))
+        raise restore_options.missing_target_error(config_file)
     if reap:
         from drkit.cli.restore_command import run_reap
 

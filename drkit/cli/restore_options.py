@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -10,8 +11,9 @@ from typing import TYPE_CHECKING
 
 from drkit.cli.common import reporter, require_cluster_name
 from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
+from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.time_formats import parse_duration
-from drkit.common.errors import DrkitError, UsageError
+from drkit.common.errors import ConfigurationError, DrkitError, UsageError
 from drkit.points.missing_archives import missing_points, read_all_recorded_archives
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
 
@@ -59,10 +61,13 @@ def reject_conflicts(
             raise UsageError(message)
 
 
-def missing_target_error(config: Config) -> UsageError:
+def missing_target_error(config_file: Path | None) -> UsageError:
     """Return the error for a restore with neither ``--to`` nor ``--into``."""
-    targets = ", ".join(config.clusters) or "none; add one under clusters in drkit.yaml"
-    return UsageError("expected either --to TARGET or --into DIR", f"configured targets: {targets}")
+    hint = "add a target under clusters in drkit.yaml"
+    with suppress(ConfigurationError):  # the usage error comes first
+        if targets := list(load_config(find_config(config_file)).clusters):
+            hint = f"configured targets: {', '.join(targets)}; for example: drkit restore --to {targets[0]} --plan"
+    return UsageError("expected either --to TARGET or --into DIR", hint)
 
 
 def parse_restore_time(text: str) -> datetime | None:

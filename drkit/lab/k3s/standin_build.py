@@ -199,7 +199,7 @@ def compile_module(
     ):
         if all(path.exists() for path in programs.values()):
             return programs
-        report(f"compiling {', '.join(programs)}; this takes about five minutes, and is cached")
+        report(f"compiling {', '.join(programs)}; this takes minutes, and the result is cached")
         with workspace(_program_cache()) as directory:
             source = directory / "source"
             shutil.copytree(module.source, source)
@@ -233,7 +233,7 @@ def _prepare_build(
             f"Go {MIN_GO_VERSION[0]}.{MIN_GO_VERSION[1]} or newer not found",
             "install Go, or install Docker so that the lab can build in a container",
         )
-    report("building in a container: no recent Go toolchain found")
+    report("the compiler runs in a container, so Go need not be installed")
     _build_go_image(base_image())
     # Share the host's CA bundle, which may include a corporate proxy's CA.
     ca_mount = [f"--volume={_CA_BUNDLE}:{_CA_BUNDLE}:ro"] if _CA_BUNDLE.exists() else []
