@@ -256,6 +256,7 @@ def test_additional_load_balancer_gets_its_own_container_and_address(
                 "protocol": "tcp",
                 "listen_port": 80,
                 "destination_port": 80,
+                "proxyprotocol": False,
                 "health_check": {"protocol": "tcp", "port": 80, "interval": 15, "timeout": 10, "retries": 3},
             }
         ],
