@@ -106,7 +106,19 @@ def verify(
         setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
     )
     _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
+    if not as_json and (step := _next_step(verification.findings, verification.access_errors, deep=deep)):
+        print_line(f"next: {step}")
     _exit_unless_verified(verification.findings, verification.access_errors, as_json=as_json)
+
+
+def _next_step(findings: VerifyResults, access_errors: list[DrkitError], *, deep: bool) -> str:
+    if findings.problems:
+        return "drkit runbook verification-failed"
+    if access_errors:
+        return ""  # the error has a hint
+    if findings.refused:
+        return "fix these objects in the source, then: drkit backup"
+    return "see what is left to do: drkit status" if deep else "test a restore: drkit verify --deep"
 
 
 def _exit_unless_verified(findings: VerifyResults, access_errors: list[DrkitError], *, as_json: bool) -> None:
@@ -169,7 +181,7 @@ def _print_results(
     if unread:
         summary = f"no damage found; {unread} archives were not read yet, later runs read them"
     if findings.refused:
-        summary = "no damage found, but a restore would be partial; fix these objects in the source, then: drkit backup"
+        summary = "no damage found, but a restore would be partial"
     print_line(summary if not failures else f"FAILED checks: {len(failures)}")
 
 

@@ -245,7 +245,6 @@ def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dic
     elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
         back_up(read_own_config(request.to, claim_name=True)[0], suggest_verify=False)
         verify(deep=True, config_file=request.to)
-        print_line("next: see what is left to do: drkit status")
     else:
         print_line("next: drkit backup")
 
