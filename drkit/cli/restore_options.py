@@ -44,7 +44,7 @@ def reject_conflicts(
     one_volume = re.fullmatch(r"volumes/[^/ ]+/[^/ ]+", " ".join(request.only))
     conflicts = {
         "--reap can only be combined with --to": reap and (restores or destroy),
-        "expected either --to TARGET or --into DIR": to and into,
+        "--to and --into cannot be combined": to and into,
         "--point and --at cannot be combined": request.point != LATEST and request.at,
         "--resume continues the interrupted plan; omit the options that would change it": resume and changes_plan,
         "--into only extracts archives; omit the cluster options": into and for_cluster,

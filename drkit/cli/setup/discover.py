@@ -21,6 +21,7 @@ from drkit.backup.sources import cnpg_databases
 from drkit.cluster import cnpg
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, fields, kubeconfig
+from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
@@ -298,10 +299,8 @@ def _discover_databases(kube: HttpApi, cluster: PostgresCluster, search: _Search
 
 
 def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
-    def list_ingresses() -> list[Object]:
-        return [ingress for page in kube.pages(_INGRESSES) for ingress in page["items"]]
-
-    return probe_ingresses(search.attempt("Ingresses", list_ingresses, []))
+    ingresses: list[Object] = search.attempt("Ingresses", lambda: list_items(kube, _INGRESSES), [])
+    return probe_ingresses(ingresses)
 
 
 def _discover_project(

@@ -43,6 +43,19 @@ _TRANSIENT_CODES = frozenset(
 _TRANSIENT_STATUSES = frozenset({408, 429, *range(500, 600)})
 """For responses without an API error code, such as those of a proxy."""
 
+_KIND_NAMES = {
+    "FirewallsClient": "firewall",
+    "FloatingIPsClient": "floating ip",
+    "LoadBalancersClient": "load balancer",
+    "NetworksClient": "network",
+    "PlacementGroupsClient": "placement group",
+    "PrimaryIPsClient": "primary ip",
+    "SSHKeysClient": "ssh key",
+    "ServersClient": "server",
+    "StorageBoxesClient": "storage box",
+    "VolumesClient": "volume",
+}
+"""The nouns by the class name of hcloud's client."""
 _CREATED_BY_ACTIONS = frozenset({"server", "load balancer", "firewall"})
 _PER_PAGE = 50
 _MAX_PAGES = 1000
@@ -104,8 +117,7 @@ def require_resource(resources: ResourceClient[_Model_co], name: str) -> _Model_
 
 def kind_name(resources: ResourceClient[object]) -> str:
     """Return the noun for one of the resources, such as ``load balancer``."""
-    path: str = resources._base_url  # type: ignore[attr-defined]  # noqa: SLF001 - hcloud has no public name for it
-    return path.strip("/").replace("boxes", "box").removesuffix("s").replace("_", " ")
+    return _KIND_NAMES[type(resources).__name__]
 
 
 def labels_of(resource: HetznerResource) -> dict[str, str]:
