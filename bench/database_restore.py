@@ -45,10 +45,12 @@ def measure(testbed: Testbed, results: Results, rounds: int) -> None:
         FROM_FILE_ANALYZED: lambda: [(_pg_restore(testbed, "--jobs=2", str(dump)),), (_analyze(testbed),)],
         BORGMATIC: lambda: [(borgmatic.restore(_DATABASE),)],
     }
+    order = list(methods)
     for number in range(1, rounds + 1):
         print(f"restore, round {number} of {rounds}", flush=True)
-        for method, jobs in methods.items():
-            _measure_restore(testbed, results, method, jobs())
+        for method in order:
+            _measure_restore(testbed, results, method, methods[method]())
+        order.reverse()  # a run is affected by the memory and disk state that the previous one leaves
     dump.unlink()
 
 
