@@ -33,7 +33,8 @@ drill: setup ## kill the lab's PostgreSQL primary and measure how long users wou
 # More processes than cores, because many tests wait for servers.
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
 PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup --max-worker-restart=0
-LAB_CORE := tests/lab/test_lab_cluster.py tests/lab/test_lab_workload.py
+# Power cuts test the lab rather than drkit and take minutes, so they are left to `make lab`.
+LAB_CORE := tests/lab/test_lab_workload.py tests/lab/test_sample_cluster.py -k 'not power_cut'
 
 test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
