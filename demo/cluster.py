@@ -46,6 +46,7 @@ def check(demo: ClusterDemo) -> None:
     """Test every connection."""
     with demo.step("Check the setup") as step:
         demo.drkit("check")
+        demo.terminal.line("Warnings are expected: a lab uses an administrator account, shared keys and no firewall.")
         step.result = "vaults, nodes and API reachable"
 
 

@@ -116,7 +116,7 @@ def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
     with lock_image("base", reporter):
         if image_exists(engine, BASE_IMAGE):
             return BASE_IMAGE
-        reporter.note("building the lab's images; with all compiling, this takes 7 to 15 minutes on two cores, once")
+        reporter.note("building the lab's images; with all compiling, this takes 5 to 10 minutes on two cores, once")
         try:
             engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
         except DockerException as error:

@@ -349,7 +349,7 @@ def _check_escrow(escrow: EscrowFacts) -> Iterator[StatusFinding]:
     if escrow.exported_at is None:
         text = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
         if not escrow.has_recipients:
-            hint = "set escrow.recipients in drkit.yaml and export a bundle; this shows how: drkit keys export"
+            hint = "set escrow.recipients in drkit.yaml to the public half of an SSH key, then: drkit keys export"
     elif escrow.error:
         text, hint = f"the escrow bundle cannot be compared with the keys: {escrow.error}", "drkit check"
     elif escrow.outdated_keys:
