@@ -42,14 +42,6 @@ def set_up(demo: ClusterDemo) -> None:
         step.result = "3 nodes, PostgreSQL and an application"
 
 
-def check(demo: ClusterDemo) -> None:
-    """Test every connection."""
-    with demo.step("Check the setup") as step:
-        demo.drkit("check")
-        demo.terminal.line("Warnings are expected: a lab uses an administrator account, shared keys and no firewall.")
-        step.result = "vaults, nodes and API reachable"
-
-
 def back_up(demo: ClusterDemo) -> None:
     """Create a recovery point."""
     with demo.step("Back up the cluster") as step:
@@ -67,6 +59,7 @@ def verify(demo: ClusterDemo) -> None:
 def rehearse(demo: ClusterDemo) -> None:
     """Destroy every node and restore the cluster on new servers."""
     with demo.step("Lose all nodes, restore") as step:
+        demo.terminal.line("The lab has no firewall, so the restore will warn of that.")
         demo.drkit("lab", "rehearse", "--name", demo.site.name, "--keep")
         reports = sorted((demo.site.directory / "state/drkit/reports").rglob("*.json"))
         report = json.loads(reports[-1].read_text(encoding="utf-8"))
@@ -79,11 +72,11 @@ def rehearse(demo: ClusterDemo) -> None:
 def corrupt(demo: ClusterDemo) -> None:
     """Corrupt one byte on the Storage Box and show that verification fails."""
     with demo.step("Corrupt one byte") as step:
-        home = demo.site.in_container("box", ("sh", "-c", "echo /home/*")).split()
+        home = demo.site.in_container("box", ("sh", "-c", "echo /home/*/k3s-db")).split()
         location = demo.site.in_container("box", ("python3", "-c", _FLIP_BYTE_SCRIPT, *home[:1])).split()
         demo.terminal.line(f"one byte changed on the Storage Box: {location[0]}, byte {int(location[1]):,}", "red")
-        demo.drkit("verify", expected=_VERIFICATION_FAILED)
+        demo.drkit("verify", "--from-vault", "databases", expected=_VERIFICATION_FAILED)
         step.result = f"detected, exit code {_VERIFICATION_FAILED}"
 
 
-STEPS: Sequence[Callable[[ClusterDemo], None]] = (set_up, check, back_up, verify, rehearse, corrupt)
+STEPS: Sequence[Callable[[ClusterDemo], None]] = (set_up, back_up, verify, rehearse, corrupt)
