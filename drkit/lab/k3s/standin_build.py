@@ -51,7 +51,7 @@ _LIBRARY = Path("usr/local/lib/k3s-standin")
 PRELOAD_ARGV = ("env", f"PYTHONPATH=/{_LIBRARY}", "python3", "-m", "k3s_standin.preload")
 _NODE_ETCD = Path("/opt/etcd/usr/bin")
 """Where the node's Dockerfile unpacks etcd."""
-_GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC": "400"}
+_GO_SETTINGS = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "auto", "GOFLAGS": "", "GOGC": "off", "GOMEMLIMIT": "768MiB"}
 """Build static programs, fetch a newer Go if a module needs one, and trade memory for compile time."""
 _LAUNCHER = """\
 #!/usr/bin/python3
