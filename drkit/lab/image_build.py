@@ -75,7 +75,9 @@ def ensure_image(engine: DockerClient, recipe: ImageRecipe, reporter: Reporter) 
         return recipe.tag
     with lock_image(recipe.name, reporter):
         if not image_exists(engine, recipe.tag):
-            if recipe.base == BASE_IMAGE:
+            if recipe.parent is not None:
+                ensure_image(engine, recipe.parent, reporter)
+            elif recipe.base == BASE_IMAGE:
                 ensure_base(engine, reporter)
             with reporter.task(f"building the image {recipe.name}"):
                 _build(engine, recipe.name, recipe.tag, recipe.base, io.BytesIO(recipe.context()))

@@ -27,6 +27,8 @@ BASE_IMAGE = f"{REPOSITORY}/base:{DEBIAN_SUITE}"
 
 POSTGRES = "postgresql"
 """The workload's PostgreSQL image, which scratch servers use too."""
+_PARENTS = {"box": "sshd", "node": "sshd"}
+"""The recipes that build on another recipe instead of the base image."""
 _HASH_DIGITS = 12
 
 _EPOCH = "1970-01-01T00:00:00Z"
@@ -48,6 +50,8 @@ class ImageRecipe:
     name: str
     base: str
     files: tuple[ContextFile, ...]
+    parent: ImageRecipe | None = None
+    """The recipe of ``base``, if that image has to be built first."""
 
     @property
     def tag(self) -> str:
@@ -92,9 +96,11 @@ def read_recipe(name: str, base: str = BASE_IMAGE) -> ImageRecipe:
     """Read the recipe in ``images/<name>``."""
     directory = RECIPES_DIRECTORY / name
     files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.suffix != ".pyc")
-    return ImageRecipe(
-        name, base, tuple(ContextFile(str(path.relative_to(directory)), path.read_bytes()) for path in files)
-    )
+    context = tuple(ContextFile(str(path.relative_to(directory)), path.read_bytes()) for path in files)
+    if name in _PARENTS:
+        parent = read_recipe(_PARENTS[name], base)
+        return ImageRecipe(name, parent.tag, context, parent)
+    return ImageRecipe(name, base, context)
 
 
 @dataclass(frozen=True)

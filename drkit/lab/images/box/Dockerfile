@@ -1,10 +1,6 @@
 # A stand-in for a Storage Box: a real sshd with Borg on port 23 and SFTP on port 22.
 ARG BASE
 FROM ${BASE}
-RUN apt-get update \
-    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends openssh-server borgbackup \
-    && apt-get clean \
-    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /etc/ssh/ssh_host_*
 COPY sshd_config /etc/ssh/sshd_config
 COPY lab-box /usr/local/sbin/
 COPY forced_commands.py /usr/local/lib/

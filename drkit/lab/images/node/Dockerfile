@@ -4,15 +4,15 @@ ARG BASE
 FROM ${BASE}
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-        systemd systemd-sysv openssh-server ca-certificates \
+        systemd systemd-sysv ca-certificates \
         containerd runc containernetworking-plugins iptables ipset nftables conntrack socat ethtool \
         iproute2 iputils-ping kmod procps curl e2fsprogs \
-        borgbackup postgresql-client-17 python3 python3-cryptography python3-yaml \
+        postgresql-client-17 python3 python3-cryptography python3-yaml \
     # etcd for the k3s stand-in. It is unpacked, not installed: a k3s node has no etcd service and no etcdctl on PATH.
     && cd /tmp && apt-get download 'etcd-server=3.5.16-*' 'etcd-client=3.5.16-*' \
     && for package in etcd-*.deb; do dpkg-deb --extract "$package" /opt/etcd && rm "$package" || exit; done \
     && apt-get clean \
-    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /etc/ssh/ssh_host_*
+    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/*
 COPY sshd.conf /etc/ssh/sshd_config.d/lab.conf
 COPY containerd.toml /etc/containerd/config.toml
 COPY lab-init lab-boot /usr/local/sbin/
