@@ -1,7 +1,7 @@
 """One run of ``drkit backup``: store every source in its vaults, then store a signed descriptor in each.
 
 Vaults are written in parallel. A source with several vaults is read once per vault, so a stalled or lost vault cannot
-delay or corrupt the others, and each archive has its own fingerprint. Nothing counts as backed up until its descriptor
+delay or corrupt the others, and each copy has its own fingerprint. Nothing counts as backed up until its descriptor
 is stored.
 """
 
@@ -154,7 +154,7 @@ class BackupRun:
             return outcome
 
     def _begin(self, created: datetime, request: BackupRequest) -> str:
-        """Choose the point id and start preparing the first archives while the vaults are opened."""
+        """Choose the point id and start preparing the shared archives while the vaults are opened."""
         point = request.part_of or archive_names.new_point_id(created)
         sources = request.sources
         source_locks = {source.name: Lock() for source in sources}

@@ -218,7 +218,7 @@ def store_seal(vault: Vault, seal: Seal) -> Archive:
 def sealed_listing(vault: str, descriptor: Descriptor, seal: Seal, archive: Archive) -> VaultListing:
     """Return the listing that a vault would give for a newly sealed point."""
     sources = (source for source in descriptor.sources if source.stored and source.vault == vault)
-    archives = [archive, *(Archive(source.archive, source.archive_id) for source in sources)]
+    archives = [archive, *dict.fromkeys(Archive(source.archive, source.archive_id) for source in sources)]
     return VaultListing(vault, archives, {archive.name: seal.comment})
 
 

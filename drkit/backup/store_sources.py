@@ -1,16 +1,18 @@
-"""Sequential storing of sources in one vault, with retries.
+"""Storing the sources of one vault, with retries.
 
-Borg allows one writer. To hide start-up time, the next source and its Borg process start while one is being stored.
+Borg allows one writer, and each call costs about a second. A large source is streamed into its own archive, while the
+next source is being opened. Small sources are collected in memory and stored as the files of a shared archive.
 """
 
 from __future__ import annotations
 
+import hashlib
 import traceback
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
+from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
 from drkit.common.clock import format_timestamp
@@ -29,27 +31,20 @@ from drkit.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from concurrent.futures import Future
-    from contextlib import AbstractContextManager
     from threading import Lock
 
-    from drkit.backup.sources.source import Source, SourceStream
+    from drkit.backup.sources.source import Source
     from drkit.common.clock import Clock
-    from drkit.common.progress import Reporter
+    from drkit.common.progress import Reporter, Task
     from drkit.common.source_details import SourceDetails
-    from drkit.vault.vault import Vault
+    from drkit.vault.vault import StoredFiles, Vault
 
 
 RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)
 """Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""
-MAX_PREFETCH_SECONDS = 10.0
-"""How long a source that was started early may wait for its turn.
-
-A dump blocks ALTER TABLE in its database, and a waiting ALTER TABLE blocks all other queries on the table.
-"""
+SHARED_ARCHIVE_BYTES = 16 * 1024**2
+"""The small sources in memory are stored once they reach this size."""
 CLOCK_TOLERANCE_SECONDS = 120
-_PREPARE_AHEAD = 2
-"""How many archives to prepare while one is stored. Small sources finish faster than Borg starts."""
 _MAX_SHOWN = 3
 _SOURCE_ERRORS = (SourceFailed, PreflightFailed, VaultConnectionLost)
 """Failures that concern one source; after any other error the vault is not tried again in this run."""
@@ -75,18 +70,16 @@ class VaultWriter:
         """The error that made the vault unusable for this run."""
         self.error_to_report: DrkitError | None = None
         """The error that failed all remaining sources. The run reports it once."""
-        self.attempted = 0
+        self.attempted = False
         self.transient = True
         """Whether all errors so far were transient."""
         self.warnings: list[str] = []
-        self._cluster, self._point, self._sources, self._source_locks = cluster, point, sources, source_locks
+        self._cluster, self._point, self._sources = cluster, point, sources
         self._clock, self._reporter = clock, reporter
-        self._preparer = ThreadPoolExecutor(1, f"prepare {vault.name}")
-        self._preparing: list[Future[None]] = []
-        self._opener = ThreadPoolExecutor(1, f"open for {vault.name}")
-        self._opening: dict[int, Future[_OpenSource]] = {}
-        self._deferred: set[int] = set()
-        """The positions of sources that waited too long and are restarted on their turn."""
+        self._opener = SourceOpener(sources, source_locks, clock, self._prepare_large)
+        self._entries: dict[str, SourceEntry] = {}
+        self._unstored: list[SmallSource] = []
+        self._shared_number = 1
 
     @property
     def full(self) -> bool:
@@ -94,80 +87,33 @@ class VaultWriter:
 
     @property
     def unusable(self) -> bool:
-        """Whether the vault itself failed on the first source."""
-        return self.vault_error is not None and not self.full and self.attempted == 1
+        """Whether the vault itself failed before it had stored anything."""
+        return self.vault_error is not None and not self.full and not self.archives
 
     def prepare_first(self) -> None:
-        """Start preparing the first archive in the background."""
-        self._prepare(1)
+        """Start preparing the first shared archive, which nearly every run needs."""
+        with suppress(DrkitError):  # storing runs into the same error and reports it
+            self.vault.prepare_files(self._shared_archive_name())
 
     def close(self) -> None:
         """Discard prepared archives that were not used."""
-        self._preparer.shutdown(cancel_futures=True)
         self.vault.drop_prepared()
 
     def store_all(self) -> list[SourceEntry]:
         """Store all sources and return an entry for each, whether stored or failed."""
-        entries: list[SourceEntry] = []
-        try:
+        self.attempted = True
+        with closing(self), closing(self._opener):
             for position in range(len(self._sources)):
-                self._open(position)
-                self._prepare(position + 1)
-                self._preparing[position].result()
-                self.attempted += 1
-                entries.append(self._store_with_retries(position))
+                self._back_up_with_retries(position)
+                is_last = position == len(self._sources) - 1
+                if is_last or sum(len(small.content) for small in self._unstored) >= SHARED_ARCHIVE_BYTES:
+                    self._store_small_sources()
                 if self.vault_error is not None:
                     break
-        finally:
-            self._opener.shutdown()
-            for unused in self._opening.values():
-                _close_unused(unused)
-            self.close()
-        entries += [
-            self.report_failure(source, self.vault_error, "")
-            for source in self._sources[len(entries) :]
-            if self.vault_error
-        ]
-        return entries
-
-    def _prefetch(self, position: int) -> None:
-        """Start the next source. Called once data is flowing, so that the current source is not delayed."""
-        self._defer_if_stale(position + 1)
-        if position + 1 not in self._deferred:
-            self._open(position + 1)
-        self._prepare(position + 1 + _PREPARE_AHEAD)
-
-    def _defer_if_stale(self, position: int) -> None:
-        opening = self._opening.get(position)
-        if opening is None or not opening.done() or opening.exception() is not None:
-            return
-        if self._clock.monotonic() - opening.result().opened_at > MAX_PREFETCH_SECONDS:
-            self._deferred.add(position)
-            self._opener.submit(_close_unused, self._opening.pop(position))
-
-    def _open(self, position: int) -> None:
-        if position < len(self._sources) and position not in self._opening:
-            self._opening[position] = self._opener.submit(self._start_source, self._sources[position])
-
-    def _start_source(self, source: Source) -> _OpenSource:
-        """Open a source as soon as no other vault is reading it.
-
-        k3s takes one snapshot at a time, and two dumps would double a database's load. All vaults process the sources
-        in the same order, which prevents deadlocks.
-        """
-        lock = self._source_locks[source.name]
-        lock.acquire()
-        try:
-            context = source.open()
-            return _OpenSource(context, context.__enter__(), lock, self._clock.monotonic())
-        except BaseException:
-            lock.release()
-            raise
-
-    def _prepare(self, count: int) -> None:
-        self._preparing += [
-            self._preparer.submit(self._prepare_one, source) for source in self._sources[len(self._preparing) : count]
-        ]
+        for source in self._sources:
+            if source.name not in self._entries and self.vault_error is not None:
+                self._entries[source.name] = self.report_failure(source, self.vault_error, "")
+        return [self._entries[source.name] for source in self._sources]
 
     def report_failure(self, source: Source, error: DrkitError, started: str) -> SourceEntry:
         """Warn the user of a failed source and return its descriptor entry."""
@@ -189,52 +135,121 @@ class VaultWriter:
     def _label(self, source: Source) -> str:
         return f"{source.name} in vault {self.vault.name}" if len(source.vaults) > 1 else source.name
 
-    def _archive_name(self, source: Source) -> str:
+    def _own_archive_name(self, source: Source) -> str:
         return str(archive_names.ArchiveName(self._cluster, self._point, archive_names.slug(source.name)))
 
-    def _prepare_one(self, source: Source) -> None:
-        with suppress(DrkitError, KeyboardInterrupt):  # store() runs into the same error and reports it
-            self.vault.prepare(self._archive_name(source), file_name=source.file_name)
+    def _shared_archive_name(self) -> str:
+        part = f"{archive_names.SMALL_SOURCES}{self._shared_number}"
+        return str(archive_names.ArchiveName(self._cluster, self._point, part))
 
-    def _store_with_retries(self, position: int) -> SourceEntry:
-        """Store one source, and set ``vault_error`` if the vault should not be tried again in this run."""
-        source, opening = self._sources[position], self._opening.pop(position)
-        started = format_timestamp(self._clock.now())
+    def _prepare_large(self, source: Source) -> None:
+        with suppress(DrkitError):  # storing runs into the same error and reports it
+            self.vault.prepare(self._own_archive_name(source), file_name=source.file_name)
+
+    def _give_up_vault(self, error: DrkitError) -> DrkitError:
+        self.vault_error = missing_repository_error(self.vault, error) if isinstance(error, NoRepository) else error
+        return self.vault_error
+
+    def _back_up_with_retries(self, position: int) -> None:
+        """Store a large source, keep a small one for later, or record the failure."""
+        source, started = self._sources[position], format_timestamp(self._clock.now())
         try:
-            for attempt in range(len(RETRY_DELAYS) + 1):
+            for delay in RETRY_DELAYS:
                 try:
-                    opened = self._start_source(source) if attempt else opening.result()
-                    return self._store_once(position, opened, started)
+                    self._back_up(position)
                 except SourceInterrupted as error:
-                    if attempt == len(RETRY_DELAYS):
-                        raise
                     self._reporter.note(f"{self._label(source)}: {error.message}; retrying")
-                process.pause(RETRY_DELAYS[attempt])
-        except NoRepository as error:
-            self.vault_error = missing_repository_error(self.vault, error)
-            return self.report_failure(source, self.vault_error, started)
+                    process.pause(delay)
+                else:
+                    return
+            self._back_up(position)
+        except _SOURCE_ERRORS as error:
+            self._entries[source.name] = self.report_failure(source, error, started)
         except DrkitError as error:
-            if not isinstance(error, _SOURCE_ERRORS):
-                self.vault_error = error
-            return self.report_failure(source, error, started)
+            self._entries[source.name] = self.report_failure(source, self._give_up_vault(error), started)
         except Exception as error:  # noqa: BLE001 - a defect in one source must not keep the others from being saved
             self._reporter.warn("".join(traceback.format_exception(error)))
-            return self.report_failure(source, SourceFailed(f"unexpected: {error!r}"), started)
-        raise AssertionError  # the loop returns or raises
+            self._entries[source.name] = self.report_failure(source, SourceFailed(f"unexpected: {error!r}"), started)
 
-    def _store_once(self, position: int, opened: _OpenSource, started: str) -> SourceEntry:
+    def _back_up(self, position: int) -> None:
         source = self._sources[position]
-        name = self._archive_name(source)
+        with self._reporter.task(self._label(source)) as task:
+            opened = self._opener.open(position)
+            if isinstance(opened, LargeSource):
+                self._entries[source.name] = self._store_large(position, opened, task)
+            else:
+                task.update(len(opened.content))
+                self._unstored.append(opened)
 
+    def _store_large(self, position: int, large: LargeSource, task: Task) -> SourceEntry:
         def progress(count: int) -> None:
-            self._prefetch(position)
+            self._opener.prefetch(position + 1)  # only now that data is flowing, so that this source is not delayed
             task.update(count)
 
-        with opened as stream, self._reporter.task(self._label(source)) as task:
-            stored = self.vault.store(name, stream, file_name=source.file_name, progress=progress)
+        source, name = large.source, self._own_archive_name(large.source)
+        with closing(large.resources):
+            stored = self.vault.store(
+                name, large.stream, file_name=source.file_name, head=large.head, progress=progress
+            )
             self.archives.append(name)
-            details = cast("SourceDetails", stream.details())
-        self._report_warnings(source, details)
+            details = cast("SourceDetails", large.stream.details())
+        return replace(
+            self._describe(source, details, large.started, format_timestamp(self._clock.now())),
+            archive=name,
+            archive_id=stored.archive.archive_id,
+            size=stored.size,
+            sha256=stored.sha256,
+            added=stored.added,
+        )
+
+    def _store_small_sources(self) -> None:
+        """Store the small sources that were read so far, or set ``vault_error``."""
+        sources, self._unstored = self._unstored, []
+        if not sources or self.vault_error is not None:
+            return
+        by_path = {f"{archive_names.slug(small.source.name)}/{small.source.file_name}": small for small in sources}
+        try:
+            stored = self._store_files_with_retry({path: small.content for path, small in by_path.items()})
+        except DrkitError as error:
+            self._give_up_vault(error)
+            return
+        shares = split_in_proportion(stored.added, [len(small.content) for small in sources])
+        for (path, small), added in zip(by_path.items(), shares, strict=True):
+            self._entries[small.source.name] = replace(
+                self._describe(small.source, small.details, small.started, small.ended),
+                archive=stored.archive.name,
+                archive_id=stored.archive.archive_id,
+                path=path,
+                size=len(small.content),
+                sha256=hashlib.sha256(small.content).hexdigest(),
+                added=added,
+            )
+
+    def _store_files_with_retry(self, files: Mapping[str, bytes]) -> StoredFiles:
+        try:
+            return self._store_files(files)
+        except VaultConnectionLost as error:  # one lost connection must not cost many sources
+            self._reporter.note(f"{error.message}; retrying")
+            return self._store_files(files)
+
+    def _store_files(self, files: Mapping[str, bytes]) -> StoredFiles:
+        name = self._shared_archive_name()
+        self._shared_number += 1  # even after a failure, because the connection may be lost after the commit
+        with self._reporter.task(f"storing small sources in vault {self.vault.name}") as task:
+            stored = self.vault.store_files(name, files)
+            self.archives.append(name)
+            task.update(sum(map(len, files.values())))
+        return stored
+
+    def _describe(self, source: Source, details: SourceDetails, started: str, ended: str) -> SourceEntry:
+        """Report the warnings of a stored source, and return its entry without the archive's fields."""
+        warnings = list(details.get("warnings", ()))
+        offset = details.get("clock_offset_seconds")
+        if isinstance(offset, int) and abs(offset) > CLOCK_TOLERANCE_SECONDS:
+            warnings.append(f"the clock of {source.name}'s server and this machine's differ by {abs(offset)} s")
+        for text in warnings:
+            self.warnings.append(text)
+            self._reporter.warn(text)
         error = _describe_unreadable(details)
         if error:
             self._reporter.warn(f"{self._label(source)}: {error}")
@@ -243,26 +258,18 @@ class VaultWriter:
             kind=source.kind,
             vault=self.vault.name,
             status=PARTIAL if error else OK,
-            archive=name,
-            archive_id=stored.archive.archive_id,
             file=source.file_name,
-            size=stored.size,
-            sha256=stored.sha256,
-            added=stored.added,
             started=started,
-            ended=format_timestamp(self._clock.now()),
+            ended=ended,
             error=error,
             details=details,
         )
 
-    def _report_warnings(self, source: Source, details: SourceDetails) -> None:
-        warnings = list(details.get("warnings", ()))
-        offset = details.get("clock_offset_seconds")
-        if isinstance(offset, int) and abs(offset) > CLOCK_TOLERANCE_SECONDS:
-            warnings.append(f"the clock of {source.name}'s server and this machine's differ by {abs(offset)} s")
-        for text in warnings:
-            self.warnings.append(text)
-            self._reporter.warn(text)
+
+def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
+    """Return whole shares that add up to ``total``. If all weights are zero, the last share gets everything."""
+    shares = [total * weight // max(1, sum(weights)) for weight in weights[:-1]]
+    return [*shares, total - sum(shares)]
 
 
 def _describe_unreadable(details: SourceDetails) -> str:
@@ -273,28 +280,3 @@ def _describe_unreadable(details: SourceDetails) -> str:
         by_reason.setdefault(reason, []).append(name)
     reasons = [f"{join_truncated(items, _MAX_SHOWN)}: {reason}" for reason, items in by_reason.items()]
     return f"some items could not be read: {'; '.join(first_lines(reasons, _MAX_SHOWN))}" if reasons else ""
-
-
-@dataclass
-class _OpenSource:
-    """A started source, which must be closed whether or not it is used."""
-
-    context: AbstractContextManager[SourceStream]
-    stream: SourceStream
-    lock: Lock
-    opened_at: float
-    """Monotonic time."""
-
-    def __enter__(self) -> SourceStream:
-        return self.stream
-
-    def __exit__(self, *_: object) -> None:
-        try:
-            self.context.__exit__(None, None, None)
-        finally:
-            self.lock.release()
-
-
-def _close_unused(opening: Future[_OpenSource]) -> None:
-    with suppress(DrkitError), opening.result():
-        pass

@@ -193,7 +193,7 @@ def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer
 
 
 def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
-    name = f"verify_{source.archive_id[:16]}"
+    name = f"verify_{source.sha256[:16]}"
     target = scratch.dsn(name)
     with scratch.dsn("postgres").connect() as server:
         _require_extensions(server, source)

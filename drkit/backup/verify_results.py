@@ -38,7 +38,7 @@ _UNSCHEDULED_SECONDS = 7 * recoverability.DAY
 
 @dataclass(frozen=True, kw_only=True)
 class LastRead:
-    """When one archive was last read and found intact; ``at`` is None if never, or if it is damaged."""
+    """When one copy of a source was last read and found intact; ``at`` is None if never, or if it is damaged."""
 
     point: Point
     source: SourceEntry
@@ -74,7 +74,7 @@ def read_log_key(point: Point, vault: str) -> str:
 
 
 def last_reads(points: Iterable[Point], vault: str, log: Mapping[str, str], now: datetime) -> list[LastRead]:
-    """Return an entry for each archive in the vault, in the order of ``points``. Times in the future do not count."""
+    """Return an entry for each copy in the vault, in the order of ``points``. Times in the future do not count."""
     reads = []
     for point in points:
         logged = log.get(read_log_key(point, vault))
@@ -114,17 +114,19 @@ def choose_points_to_read(reads: Sequence[LastRead], now: datetime, within: floa
 
 
 def measure_coverage(reads: Sequence[LastRead], now: datetime, period: float) -> ReadCoverage:
-    """Return the read coverage of one vault's archives."""
+    """Return the read coverage of one vault's archives. A shared archive is read once all its sources are."""
     start = now - timedelta(seconds=period)
     recent = [read for read in reads if read.at is not None and read.at >= start]
     times = [format_timestamp(read.at) for read in reads if read.at is not None]
+    archives = {read.source.archive for read in reads}
+    unread = {read.source.archive for read in reads if read.at is None or read.at < start}
     return ReadCoverage(
         period=period,
-        archives=len(reads),
+        archives=len(archives),
         size=sum(read.source.size for read in reads),
-        read=len(recent),
+        read=len(archives - unread),
         read_size=sum(read.source.size for read in recent),
-        overdue=sum(read.unread_since < start and not read.damaged for read in reads),
+        overdue=len({read.source.archive for read in reads if read.unread_since < start and not read.damaged}),
         oldest_read=min(times, default=None),
         last_read=max(times, default=None),
     )

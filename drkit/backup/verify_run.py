@@ -27,7 +27,7 @@ from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, signing
 from drkit.points.archive_reader import discard, stream_archive
 from drkit.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
-from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, decode_descriptor, encode_verification
+from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, FileLocation, decode_descriptor, encode_verification
 from drkit.points.missing_archives import find_missing_archives, read_all_recorded_archives
 from drkit.points.wal_archive import WalArchive
 from drkit.postgres import programs
@@ -86,7 +86,7 @@ class VerifyRun:
         self._descriptors: dict[str, Descriptor | None] = {}
         self._from_vault = from_vault
         self._selected_vaults = [from_vault] if from_vault else list(vaults)
-        self._intact: dict[tuple[str, str], bool] = {}
+        self._intact: dict[FileLocation, bool] = {}
         """The outcome for each vault and archive that this run has read."""
         self._suspect_vaults: set[str] = set()
         """Vaults that get no routine records: a write can destroy what is needed to repair them."""
@@ -201,7 +201,7 @@ class VerifyRun:
         """Read the descriptor from each vault and yield the errors, which the local cache would hide."""
         name = archive_names.descriptor_name(archive_names.slug(point.summary.cluster), point.id)
         for vault in sorted(point.vaults.keys() & vaults):
-            if self._intact.get((vault, name)):
+            if self._intact.get(FileLocation(vault, name)):
                 continue
             try:
                 decode_descriptor(read_descriptor_text(self._vaults[vault], name), self._verifier, point.summary.sha256)
@@ -209,7 +209,7 @@ class VerifyRun:
                 verify_results.update_read_log(self._config.cluster.name, point, vault, verify_results.DAMAGED)
                 yield f"its descriptor in vault {vault}: {error.message}"
             else:
-                self._intact[vault, name] = True
+                self._intact[FileLocation(vault, name)] = True
 
     def verify_checksums(self, point: Point) -> None:
         """Check a point's signature and archive ids, and read every archive to compare its SHA-256."""
@@ -218,7 +218,7 @@ class VerifyRun:
         if descriptor is not None:
             sources = [source for source in descriptor.sources if (source.name, source.vault) in present]
             self._read_archives(point, sources, descriptor.label)
-        intact = [copy for copy in point.copies if self._intact.get((copy.vault, copy.archive))]
+        intact = [copy for copy in point.copies if self._intact.get(copy.location)]
         if (
             not self._report_unconfigured_vaults(point.sources)
             and len(self.findings.problems) == self._tolerated_problems
@@ -263,18 +263,18 @@ class VerifyRun:
 
     def _read_point_in_vault(self, point: Point, vault: str) -> None:
         """Read a point's descriptor and archives in one vault, except those that this run has just restored."""
-        unread = {copy.archive for copy in point.copies_in(vault) if (vault, copy.archive) not in self._intact}
+        unread = {copy.location for copy in point.copies_in(vault)} - self._intact.keys()
         sources: Sequence[SourceEntry] = ()
         with self._collect_or_skip(f"descriptor of {point.id} in vault {vault}") as messages:
             messages.extend(self._descriptor_read_errors(point, [vault]))
             sources = open_descriptor(point, self._vaults, self._verifier).sources
-        due = [source for source in sources if source.vault == vault and source.archive in unread]
+        due = [source for source in sources if source.location in unread]
         self._read_archives(point, due, lambda source: f"{source.name} of {point.id} in vault {vault}")
         if not messages and self._log_if_intact(point, vault) and unread and vault not in self._suspect_vaults:
             self._store_verification(point, READ, point.copies_in(vault), point.vaults.keys() & {vault})
 
     def _log_if_intact(self, point: Point, vault: str) -> bool:
-        intact = all(self._intact.get((vault, copy.archive)) for copy in point.copies_in(vault))
+        intact = all(self._intact.get(copy.location) for copy in point.copies_in(vault))
         if intact:
             verify_results.update_read_log(self._config.cluster.name, point, vault, format_timestamp(self._clock.now()))
         return intact
@@ -327,7 +327,7 @@ class VerifyRun:
             yield messages
         except DrkitError as error:
             if error.unreadable:
-                self._intact[source.vault, source.archive] = False
+                self._intact[source.location] = False
                 if isinstance(error, VerificationFailed | NoSuchPoint):
                     verify_results.update_read_log(
                         self._config.cluster.name, point, source.vault, verify_results.DAMAGED
@@ -335,7 +335,7 @@ class VerifyRun:
             with self._collect_or_skip(label) if error.unreadable else self.findings.collect(label):
                 raise
         else:
-            self._intact[source.vault, source.archive] = True
+            self._intact[source.location] = True
             self.findings.items.append(VerifyResult(label, tuple(messages)))
 
     def verify_by_restore(self, recovery_set: RecoverySet, api: KubeApi | None = None) -> None:
@@ -380,7 +380,7 @@ class VerifyRun:
                     messages.extend(self._show_report(report))
                     if report.refused:
                         self.findings.refused[label] = report.refused
-            if self._intact.get((copy.vault, copy.archive)) is not False:
+            if self._intact.get(copy.location) is not False:
                 self._tolerated_problems += damaged_copies
                 return None if label in self.findings.refused else copy
         return None

@@ -237,13 +237,13 @@ def _print_sources(point: Descriptor) -> None:
     for source in point.sources:
         tables = source.details.get("fingerprint", {}).get("tables", {})
         row_counts = f"{sum(entry['rows'] for entry in tables.values())} rows in {len(tables)} tables" if tables else ""
-        sizes = [format_size(source.size), format_size(source.added)] if source.stored else ["", ""]
+        size = format_size(source.size) if source.stored else ""
         detail = row_counts or printable(source.error.partition("\n")[0])
         if not source.ok and not is_verbose():
             print_lines([f"{printable(point.label(source))}: {source.status}: {detail}"])
-        rows.append([printable(point.label(source)), source.status, *sizes, detail])
+        rows.append([printable(point.label(source)), source.status, size, detail])
     if is_verbose():
-        print_table(["SOURCE", "STATUS", "SIZE", "NEW IN VAULT", ""], rows)
+        print_table(["SOURCE", "STATUS", "SIZE", ""], rows)
     complete = {source.name: source.size for source in point.sources if source.ok}
     count = f"{len(complete)} of {len({source.name for source in point.sources})} sources"
     added = sum(source.added for source in point.sources if source.stored)

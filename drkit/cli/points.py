@@ -197,7 +197,9 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
         if not source.stored:
             continue
         print_line(f"  {format_size(source.size)}, SHA-256 {source.sha256}")
-        print_line(f"  vault {source.vault}, archive {source.archive}")
+        print_line(
+            f"  vault {source.vault}, archive {source.archive}" + (f", file {source.path}" if source.path else "")
+        )
         version = source.details.get("versions", {}).get("postgresql")
         if version:
             print_line(f"  PostgreSQL {version}")

@@ -10,6 +10,7 @@ import json
 import re
 import shlex
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from ruamel.yaml import YAML
@@ -244,10 +245,16 @@ def load_config_file(path: str, text: bytes, loader: YAML) -> dict[str, Any]:
     return content
 
 
+@lru_cache(maxsize=32)
+def read_config_file(path: str, text: bytes) -> Mapping[str, Any]:
+    """Like ``load_config_file``, but cached: following references parses each file about twenty times."""
+    return load_config_file(path, text, YAML(typ="rt", pure=True))
+
+
 def _settings_in_file(path: str, text: bytes) -> dict[str, str]:
     return {
         str(key): str(value).lower() if isinstance(value, bool) else str(value)
-        for key, value in load_config_file(path, text, YAML(typ="rt", pure=True)).items()
+        for key, value in read_config_file(path, text).items()
         if key in _KNOWN_SETTINGS and value is not None
     }
 

@@ -14,8 +14,6 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
-from ruamel.yaml import YAML
-
 from drkit.cluster import k3s
 
 if TYPE_CHECKING:
@@ -162,7 +160,7 @@ def _effective_options(files: Mapping[str, bytes], config: str, service: k3s.K3s
     """Return the settings in force: later files replace earlier ones, and the command line replaces both."""
     options: dict[str, list[str]] = {}
     for path in (config, *k3s.find_drop_ins(files, config)):
-        for key, value in k3s.load_config_file(path, files.get(path, b""), YAML(typ="rt", pure=True)).items():
+        for key, value in k3s.read_config_file(path, files.get(path, b"")).items():
             name = str(key).removesuffix("+")
             earlier = options.get(name, []) if name != key else []
             options[name] = [*earlier, *map(str, value if isinstance(value, list) else [value])]

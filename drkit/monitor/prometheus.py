@@ -117,7 +117,7 @@ FAMILIES: dict[str, MetricFamily] = {
         ),
         MetricFamily("drkit_source_size_bytes", "Original size of the newest complete backup.", _SOURCE_LABELS),
         MetricFamily(
-            "drkit_source_added_bytes", "Bytes that the newest complete backup added to the vault.", _SOURCE_LABELS
+            "drkit_source_added_bytes", "Bytes that the newest backup added; estimated for small ones.", _SOURCE_LABELS
         ),
         MetricFamily("drkit_source_duration_seconds", "Duration of the newest complete backup.", _SOURCE_LABELS),
         MetricFamily(

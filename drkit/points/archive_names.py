@@ -1,7 +1,8 @@
 """Archive names and point ids: readable, unique, and free of characters that are special to Borg.
 
-A name is ``<cluster>.<point id>.<part>``. The part is the slug of a source, ``point`` for the descriptor, or
-``verified-<time>`` for a verification record. The descriptor has the real source names. Here, ``cluster`` is a slug.
+A name is ``<cluster>.<point id>.<part>``. The part is the slug of a large source, ``small-sources-<number>``,
+``point`` for the descriptor, or ``verified-<time>`` for a verification record. The descriptor has the real source
+names. Here, ``cluster`` is a slug.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 DESCRIPTOR = "point"
 PART = "part"
 """The partial descriptor of one of several parallel runs, deleted once the point is sealed."""
+SMALL_SOURCES = "small-sources-"
 VERIFIED = "verified-"
 ACCEPTED = "accepted-"
 _POINT = r"\d{8}T\d{6}Z-[0-9a-f]{6}"

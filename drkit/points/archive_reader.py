@@ -70,7 +70,7 @@ def checked_blocks(
     """Yield the blocks of an archive. See ``stream_archive``."""
     digest = hashlib.sha256()
     size = 0
-    with _attribute_errors_to(source), opened or vault.open(source.archive) as reader:
+    with _attribute_errors_to(source), opened or vault.open(source.archive, source.path) as reader:
         pending = b""
         while block := reader.read(_BLOCK_BYTES):
             if pending:
@@ -87,7 +87,7 @@ def checked_blocks(
 @contextmanager
 def open_checked(vault: Vault, source: SourceEntry) -> Iterator[ChecksumReader]:
     """Open a source's archive as a reader that verifies the checksum at end of file."""
-    with _attribute_errors_to(source), vault.open(source.archive) as reader:
+    with _attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
         yield ChecksumReader(reader, source)
 
 

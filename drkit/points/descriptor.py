@@ -12,7 +12,7 @@ import hashlib
 import json
 import zlib
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.points.signing import decode_record, encode_record
@@ -52,12 +52,20 @@ _RENAMED_DETAILS = {"proof": "fingerprint", "lacking": "unreadable"}
 """Keys of ``SourceEntry.details`` in older descriptors, with their current names."""
 
 
+class FileLocation(NamedTuple):
+    """Where a source or a descriptor is stored. ``path`` is empty if the archive holds nothing else."""
+
+    vault: str
+    archive: str
+    path: str = ""
+
+
 @dataclass(frozen=True)
 class SourceEntry:
     """One source of a point in one vault. Each vault's copy has its own entry and fingerprint.
 
     ``size`` is the number of bytes read, and ``added`` the number that were new to the vault. Times are RFC 3339 in
-    UTC.
+    UTC. A small source is the file ``path`` in a shared archive, and ``added`` is its share by size of that archive's.
     """
 
     name: str
@@ -74,6 +82,11 @@ class SourceEntry:
     ended: str = ""
     error: str = ""
     details: SourceDetails = field(default_factory=SourceDetails)
+    path: str = ""
+
+    @property
+    def location(self) -> FileLocation:
+        return FileLocation(self.vault, self.archive, self.path)
 
     @property
     def ok(self) -> bool:

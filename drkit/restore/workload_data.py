@@ -163,7 +163,7 @@ class VolumeSteps:
         if actual.digest == source.details["digest"]:
             return {"files": actual.files, "bytes": actual.size, COMPARED: ["volume files"]}
         # Not open_checked, which could fall back to another vault's copy than the one that was loaded.
-        with self._context.vaults[source.vault].open(source.archive) as reader:
+        with self._context.vaults[source.vault].open(source.archive, source.path) as reader:
             expected = volume_archive.list_archive(ChecksumReader(reader, source))
         differences = volume_archive.diff_listings(expected, actual) or ["the archive does not match its descriptor"]
         raise VerificationFailed(

@@ -14,17 +14,17 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
 from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command, gate
 from drkit.vault.borg_command import Repository
-from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation
+from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
 from drkit.vault.local_state import borg_cache_dir, clear_stale_locks
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
-from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive
+from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive, StoredFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -112,7 +112,7 @@ class BorgVault:
             state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file
         )
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
-        self._prepared: dict[str, ArchiveCreation] = {}
+        self._prepared: dict[str, ArchiveProcess] = {}
 
     @property
     def _label(self) -> str:
@@ -172,6 +172,10 @@ class BorgVault:
         if self._ssh is not None and name not in self._prepared:
             self._prepared[name] = self._start_creation(name, file_name, "", self._ssh.new_delay())
 
+    def prepare_files(self, name: str) -> None:
+        if self._ssh is not None and name not in self._prepared:
+            self._prepared[name] = self._start_import(name, _memory_file(), self._ssh.new_delay())
+
     def store(
         self,
         name: str,
@@ -179,34 +183,58 @@ class BorgVault:
         *,
         file_name: str,
         comment: str = "",
+        head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         """Store a stream; see ``drkit.vault.gate`` for why an unfinished one is never committed."""
-        creation = self._prepared.pop(name, None)
-        if creation is not None and not creation.is_alive():  # lost its connection; a new one may succeed
-            creation.close()
-            creation = None
-        if creation is None:
+        creation = self._take_prepared(name)
+        if not isinstance(creation, ArchiveCreation):
             creation = self._start_creation(name, file_name, comment, None)
+        with self._writing(creation):
+            transfer, stdout = creation.feed(head, stream, progress, self.repository.lock_wait)
+        stored = self._parse_result(name, creation, stdout, started=transfer.started)
+        return StoredArchive(stored.archive, transfer.size, transfer.sha256, stored.added)
+
+    def store_files(self, name: str, files: Mapping[str, bytes]) -> StoredFiles:
+        prepared = self._take_prepared(name)
+        tar = prepared.tar if isinstance(prepared, ArchiveImport) else _memory_file()
+        write_tar(tar, files)
+        tar_import = prepared if isinstance(prepared, ArchiveImport) else self._start_import(name, tar, None)
+        with self._writing(tar_import):
+            stdout = tar_import.finish(self.repository.lock_wait)
+        return self._parse_result(name, tar_import, stdout, started=False)
+
+    def _take_prepared(self, name: str) -> ArchiveProcess | None:
+        prepared = self._prepared.pop(name, None)
+        if prepared is not None and not prepared.is_alive():  # lost its connection; a new one may succeed
+            prepared.close()
+            return None
+        return prepared
+
+    @contextmanager
+    def _writing(self, writer: ArchiveProcess) -> Iterator[None]:
         try:
-            transfer, stdout = creation.feed(stream, progress, self.repository.lock_wait)
+            yield
         except errors.VaultConnectionLost as stall:
             raise errors.VaultConnectionLost(f"{self._label} {stall.message}") from stall
         finally:
-            creation.close()
-        if not borg_command.succeeded(creation.borg.returncode):
-            error = self._error_for(creation.borg.returncode, creation.stderr.text())
-            if transfer.started and type(error) is errors.VaultUnreachable:
+            writer.close()
+
+    def _parse_result(self, name: str, writer: ArchiveProcess, stdout: bytes, *, started: bool) -> StoredFiles:
+        if not borg_command.succeeded(writer.borg.returncode):
+            error = self._error_for(writer.borg.returncode, writer.stderr.text())
+            if started and type(error) is errors.VaultUnreachable:
                 raise errors.VaultConnectionLost(
                     f"{self._label} lost the connection in mid-transfer\n{error.message}",
                     "check the network, then run it again",
                 )
             raise error
-        result = json.loads(stdout)
-        archive = Archive(name, str(result["archive"]["id"]))
-        return StoredArchive(
-            archive, transfer.size, transfer.sha256, int(result["archive"]["stats"]["deduplicated_size"])
-        )
+        result = json.loads(stdout)["archive"]
+        return StoredFiles(Archive(name, str(result["id"])), int(result["stats"]["deduplicated_size"]))
+
+    def _start_import(self, name: str, tar: IO[bytes], delay: SshDelay | None) -> ArchiveImport:
+        argv = borg_command.import_tar(self.repository, name)
+        return ArchiveImport(*self._start(argv, stdin=tar.fileno(), delay=delay), tar, delay)
 
     def _start_creation(self, name: str, file_name: str, comment: str, delay: SshDelay | None) -> ArchiveCreation:
         argv = borg_command.create_archive(
@@ -222,8 +250,6 @@ class BorgVault:
                 borg, stderr = self._start(argv, stdin=theirs.fileno(), delay=delay)
             except BaseException:
                 ours.close()
-                if delay is not None:
-                    delay.close()
                 raise
         return ArchiveCreation(borg, stderr, ours, delay)
 
@@ -232,8 +258,8 @@ class BorgVault:
             self._prepared.popitem()[1].close()
 
     @contextmanager
-    def open(self, name: str) -> Iterator[VaultReader]:
-        borg, stderr = self._start(borg_command.extract(self.repository, name))
+    def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
+        borg, stderr = self._start(borg_command.extract(self.repository, name, path))
         assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
         try:
             with closing(ReadAhead(borg.stdout.fileno())) as output:
@@ -325,8 +351,13 @@ class BorgVault:
     def _start(
         self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, delay: SshDelay | None = None
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
-        with self._environment(delay) as (env, secret):
-            borg = process.spawn([self._borg, *arguments], env=env, pass_fds=[secret], stdin=stdin)
+        try:
+            with self._environment(delay) as (env, secret):
+                borg = process.spawn([self._borg, *arguments], env=env, pass_fds=[secret], stdin=stdin)
+        except BaseException:
+            if delay is not None:
+                delay.close()
+            raise
         assert borg.stderr is not None  # noqa: S101 - spawn's default is a pipe
         return borg, process.TailReader(borg.stderr)
 
@@ -405,6 +436,10 @@ def narrowest_glob(names: set[str]) -> str:
     prefix = os.path.commonprefix(sorted(names))
     suffix = os.path.commonprefix([name[len(prefix) :][::-1] for name in names])[::-1]
     return f"{prefix}*{suffix}"
+
+
+def _memory_file() -> IO[bytes]:
+    return os.fdopen(os.memfd_create("small sources"), "wb")
 
 
 def _secret_pipe(secret: str) -> int:

@@ -137,9 +137,16 @@ def create_archive(
     ]
 
 
-def extract(repository: Repository, name: str) -> list[str]:
-    """Build ``borg extract`` to stdout."""
-    return ["extract", *_common_options(repository), "--stdout", _archive(repository, name)]
+def import_tar(repository: Repository, name: str) -> list[str]:
+    """Build ``borg import-tar`` to store the files of a tar archive on stdin."""
+    options = ["--json", "--compression", repository.compression]
+    return ["import-tar", *_common_options(repository), *options, _archive(repository, name), "-"]
+
+
+def extract(repository: Repository, name: str, path: str = "") -> list[str]:
+    """Build ``borg extract`` to stdout, of all files or of one (``borg help patterns``, "path full-match")."""
+    patterns = [f"pf:{path}"] if path else []
+    return ["extract", *_common_options(repository), "--stdout", _archive(repository, name), *patterns]
 
 
 def delete(repository: Repository, names: Sequence[str]) -> list[str]:
@@ -214,7 +221,7 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
         "BORG_RELOCATED_REPO_ACCESS_IS_OK": "yes",
         "BORG_UNKNOWN_UNENCRYPTED_REPO_ACCESS_IS_OK": "no",
         "BORG_DELETE_I_KNOW_WHAT_I_AM_DOING": "no",
-        # `drkit check` runs Borg's self-test; before each of a dozen calls it would cost a second of every backup.
+        # `drkit check` runs Borg's self-test; before each call it would cost a tenth of a second.
         "BORG_SELFTEST": "disabled",
         # By default, glibc returns each chunk's memory to the kernel; the page faults cost a fifth of Borg's time.
         "MALLOC_MMAP_THRESHOLD_": str(16 * 1024**2),

@@ -1,21 +1,29 @@
-"""One ``borg create`` process: optionally started early, fed through the gate, then committed or aborted."""
+"""One Borg process that writes an archive: optionally started early, fed, then committed or aborted.
+
+``borg create`` gets a stream through the gate. ``borg import-tar`` needs no gate: its input is a file in memory that is
+complete before Borg opens the repository.
+"""
 
 from __future__ import annotations
 
+import io
 import os
 import select
 import socket
+import subprocess
+import tarfile
+import time
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import IO, TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import VaultConnectionLost
+from drkit.common.streams import MemoryStream
 from drkit.vault import gate
 
 if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
     from drkit.vault.vault import ArchiveInput
@@ -56,50 +64,101 @@ class TransferResult:
     started: bool
 
 
-class ArchiveCreation:
-    """A running ``borg create`` with its gate's control socket."""
+class ArchiveProcess:
+    """A running Borg process that writes an archive. The caller must ``close`` it."""
 
-    def __init__(
-        self, borg: subprocess.Popen[bytes], stderr: process.TailReader, control: socket.socket, delay: SshDelay | None
-    ) -> None:
+    def __init__(self, borg: subprocess.Popen[bytes], stderr: process.TailReader, delay: SshDelay | None) -> None:
         assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        self.borg, self.stderr = borg, stderr
-        self._control, self._delay = control, delay
+        self.borg, self.stderr, self._delay = borg, stderr, delay
         self._stdout: IO[bytes] = borg.stdout
 
     def is_alive(self) -> bool:
         return self.borg.poll() is None
 
+    def close(self) -> None:
+        """Stop Borg. An uncommitted archive is discarded."""
+        process.stop(self.borg)
+        if self._delay is not None:
+            self._delay.close()
+
+    def _release(self) -> None:
+        if self._delay is not None:
+            self._delay.release()
+
+    def _await_result(self, timeout: float) -> bytes:
+        if not select.select([self._stdout], [], [], timeout)[0]:
+            raise VaultConnectionLost(f"made no progress for {timeout:.0f} s")
+        stdout = self._stdout.read()
+        with suppress(subprocess.TimeoutExpired):
+            self.borg.wait(_EXIT_SECONDS)
+        return stdout
+
+
+class ArchiveImport(ArchiveProcess):
+    """A running ``borg import-tar``, whose stdin is ``tar``. With a delay, that file may still be empty."""
+
+    def __init__(
+        self, borg: subprocess.Popen[bytes], stderr: process.TailReader, tar: IO[bytes], delay: SshDelay | None
+    ) -> None:
+        super().__init__(borg, stderr, delay)
+        self.tar = tar
+
+    def finish(self, lock_wait: float) -> bytes:
+        """Let Borg read the tar archive, and return Borg's output.
+
+        Raises:
+            VaultConnectionLost: the transfer stalled.
+        """
+        self._release()
+        return self._await_result(lock_wait + STALL_SECONDS)
+
+    def close(self) -> None:
+        super().close()
+        self.tar.close()
+
+
+def write_tar(file: IO[bytes], contents: Mapping[str, bytes]) -> None:
+    """Write contents by path as a tar archive, and rewind the file for the process that shares its position."""
+    with tarfile.open(fileobj=file, mode="w") as tar:
+        for path, content in contents.items():
+            member = tarfile.TarInfo(path)
+            member.size, member.mode, member.mtime = len(content), 0o600, int(time.time())
+            tar.addfile(member, io.BytesIO(content))
+    file.flush()
+    os.lseek(file.fileno(), 0, os.SEEK_SET)
+
+
+class ArchiveCreation(ArchiveProcess):
+    """A running ``borg create`` with its gate's control socket."""
+
+    def __init__(
+        self, borg: subprocess.Popen[bytes], stderr: process.TailReader, control: socket.socket, delay: SshDelay | None
+    ) -> None:
+        super().__init__(borg, stderr, delay)
+        self._control = control
+
     def feed(
-        self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
+        self, head: bytes, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float
     ) -> tuple[TransferResult, bytes]:
-        """Transfer the stream, commit it if it is complete, and return the result and Borg's output.
+        """Transfer ``head`` and the stream, commit them if they are complete, and return the result and Borg's output.
 
         Args:
             progress: called with the number of bytes so far.
             lock_wait: seconds that Borg may wait for the repository's lock before the transfer starts.
 
         Raises:
-            ConnectionCut: the transfer stalled.
+            VaultConnectionLost: the transfer stalled.
             SourceFailed: the stream was incomplete; nothing was stored.
         """
-        with suppress(ConnectionError):
-            socket.send_fds(self._control, [b"fd"], [stream.fileno()])
-        if self._delay is not None:
-            self._delay.release()
+        with MemoryStream(head) as beginning, suppress(ConnectionError):
+            socket.send_fds(self._control, [b"fd"], [beginning.fileno(), stream.fileno()])
+        self._release()
         transfer = self._await_transfer(stream, progress, lock_wait)
-        ready, _, _ = select.select([self._stdout], [], [], STALL_SECONDS)
-        stdout = self._stdout.read() if ready else b""
-        with suppress(Exception):
-            self.borg.wait(_EXIT_SECONDS)
-        return transfer, stdout
+        return transfer, self._await_result(STALL_SECONDS)
 
     def close(self) -> None:
-        """Stop Borg. An uncommitted archive is discarded."""
         self._control.close()  # first, so that a waiting gate exits by itself
-        process.stop(self.borg)
-        if self._delay is not None:
-            self._delay.close()
+        super().close()
 
     def _await_transfer(
         self, stream: ArchiveInput, progress: Callable[[int], None], lock_wait: float

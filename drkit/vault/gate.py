@@ -3,9 +3,9 @@
 Borg keeps the gate's output only if the gate exits with 0, which happens only after drkit has confirmed that the stream
 is complete. If drkit dies at any instant, the socket closes, the gate exits with 1 and Borg stores nothing.
 
-The gate's stdin is a socket to drkit. It receives the file descriptor to read, reports progress, then size and SHA-256,
-and waits for the confirmation. It runs with ``python -I -S`` for every archive, so it imports only a few standard
-library modules and duplicates two helpers of ``drkit.common.streams``.
+The gate's stdin is a socket to drkit. It receives the file descriptors of the stream's beginning and of its rest,
+reports progress, then size and SHA-256, and waits for the confirmation. It runs with ``python -I -S`` for every
+archive, so it imports only a few standard library modules and duplicates two helpers of ``drkit.common.streams``.
 """
 
 import fcntl
@@ -40,11 +40,11 @@ def write_all(descriptor: int, block: memoryview) -> None:
 def main() -> int:
     """Copy the stream and wait for confirmation. Only exit status 0 commits the archive."""
     control = socket.socket(fileno=0)
-    _, descriptors, _, _ = socket.recv_fds(control, 16, 1)
+    _, descriptors, _, _ = socket.recv_fds(control, 16, 2)
     if not descriptors:
         return 1
-    source = descriptors[0]
-    widen_pipe(source)
+    head, rest = descriptors
+    widen_pipe(rest)
     widen_pipe(1)
     digest = hashlib.sha256()
     size = 0
@@ -52,14 +52,15 @@ def main() -> int:
     control.send(b"0")
     buffer = bytearray(BLOCK)
     view = memoryview(buffer)
-    while count := os.readv(source, [buffer]):
-        block = view[:count]
-        write_all(1, block)
-        digest.update(block)
-        size += count
-        if time.monotonic() - reported > REPORT_SECONDS:
-            control.send(b"%d" % size)
-            reported = time.monotonic()
+    for source in (head, rest):
+        while count := os.readv(source, [buffer]):
+            block = view[:count]
+            write_all(1, block)
+            digest.update(block)
+            size += count
+            if time.monotonic() - reported > REPORT_SECONDS:
+                control.send(b"%d" % size)
+                reported = time.monotonic()
     control.send(b"%d %s" % (size, digest.hexdigest().encode()))
     return 0 if control.recv(16) == COMMIT else 1
 

@@ -33,6 +33,14 @@ class StoredArchive:
     added: int
 
 
+@dataclass(frozen=True)
+class StoredFiles:
+    """A new archive with several files, and the bytes added to the vault."""
+
+    archive: Archive
+    added: int
+
+
 class ArchiveInput(Protocol):
     """The data to store in an archive. Nothing is committed unless ``finish`` returns."""
 
@@ -97,6 +105,10 @@ class Vault(Protocol):
         """
         ...
 
+    def prepare_files(self, name: str) -> None:
+        """Like ``prepare``, for a later ``store_files``."""
+        ...
+
     def drop_prepared(self) -> None:
         """Discard prepared archives that were not stored."""
         ...
@@ -108,16 +120,23 @@ class Vault(Protocol):
         *,
         file_name: str,
         comment: str = "",
+        head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         """Atomically store a stream as an archive with one file.
 
-        ``progress`` is called periodically with the number of bytes so far.
+        Args:
+            head: the beginning of the file, if the caller has already read it from the stream.
+            progress: called periodically with the number of bytes so far.
         """
         ...
 
-    def open(self, name: str) -> AbstractContextManager[VaultReader]:
-        """Open the concatenated contents of an archive's files. Leaving the context stops the transfer."""
+    def store_files(self, name: str, files: Mapping[str, bytes]) -> StoredFiles:
+        """Atomically store contents by their relative paths, as an archive whose files can be read separately."""
+        ...
+
+    def open(self, name: str, path: str = "") -> AbstractContextManager[VaultReader]:
+        """Open an archive's only file, or the one at ``path``. Leaving the context stops the transfer."""
         ...
 
     def delete(self, names: Sequence[str]) -> None:

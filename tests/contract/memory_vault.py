@@ -6,12 +6,13 @@ import hashlib
 import io
 import os
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.streams import MemoryStream
 from drkit.points.descriptor import OK, SourceEntry
-from drkit.vault.vault import Archive, StoredArchive
+from drkit.vault.vault import Archive, StoredArchive, StoredFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -30,6 +31,7 @@ class _Entry:
     comment: str
     archive_id: str
     sha256: str
+    files: Mapping[str, bytes] = field(default_factory=dict)
 
 
 class MemoryVault:
@@ -56,6 +58,9 @@ class MemoryVault:
     def prepare(self, name: str, *, file_name: str) -> None:
         """Do nothing: this vault has no startup cost."""
 
+    def prepare_files(self, name: str) -> None:
+        """Do nothing: this vault has no startup cost."""
+
     def drop_prepared(self) -> None:
         """Do nothing: this vault prepares no archives."""
 
@@ -66,12 +71,13 @@ class MemoryVault:
         *,
         file_name: str,
         comment: str = "",
+        head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         repository = self._repository()
         if name in repository:
             raise DrkitError(f"vault {self.name} holds an archive {name} already")
-        content = bytearray()
+        content = bytearray(head)
         while block := os.read(stream.fileno(), _BLOCK):
             content += block
             progress(len(content))
@@ -83,12 +89,18 @@ class MemoryVault:
         added = 0 if sha256 in stored_digests else len(content)
         return StoredArchive(Archive(name, archive_id), len(content), sha256, added)
 
+    def store_files(self, name: str, files: Mapping[str, bytes]) -> StoredFiles:
+        with MemoryStream(b"".join(files.values())) as stream:
+            stored = self.store(name, stream, file_name=" ".join(files))
+        self._repository()[name] = replace(self._repository()[name], files=dict(files))
+        return StoredFiles(stored.archive, stored.added)
+
     @contextmanager
-    def open(self, name: str) -> Iterator[VaultReader]:
+    def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
         entry = self._repository().get(name)
         if entry is None:
             raise NoSuchPoint(f"vault {self.name} holds no archive {name}")
-        yield io.BytesIO(entry.content)
+        yield io.BytesIO(entry.files.get(path, b"") if path else entry.content)
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:

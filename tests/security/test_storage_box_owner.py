@@ -195,7 +195,7 @@ def test_scheduled_job_finds_a_forged_chunk_in_an_older_point(backups: TwoVaultB
     assert any(
         backups.older["id"] in reason for reason in backups.site.run("status", "--json", expect=24).json()["reasons"]
     )
-    assert "2 of 4 archives" in backups.machine("laptop").run("status", "--verbose", expect=24).out
+    assert "1 of 2 archives" in backups.machine("laptop").run("status", "--verbose", expect=24).out
 
 
 def test_one_damaged_descriptor_hides_no_other_point(backups: TwoVaultBackups) -> None:

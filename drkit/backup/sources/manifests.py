@@ -1,4 +1,4 @@
-"""Source ``manifests``: every object that the cluster's API can list, as one archive."""
+"""Source ``manifests``: every object that the cluster's API can list, as one tar file."""
 
 from __future__ import annotations
 

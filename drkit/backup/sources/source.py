@@ -47,7 +47,7 @@ class AnnotatedStream:
 
 
 class Source(Protocol):
-    """A unit of backup that is stored as one archive, such as a database or a volume."""
+    """A unit of backup that is stored as one file, such as a database or a volume."""
 
     @property
     def name(self) -> str:

@@ -89,7 +89,7 @@ class DatabaseRestore:
         for step in self._steps(database_plan.LOAD)[:PARALLEL_LOADS]:
             source = self._source(step)
             if history.steps.get(step.id) != journal.DONE:
-                reader = stack.enter_context(self._vaults[source.vault].open(source.archive))
+                reader = stack.enter_context(self._vaults[source.vault].open(source.archive, source.path))
                 self._prefetched[source.name] = nullcontext(reader)
 
     def _preflight(self, history: RestoreHistory) -> None:

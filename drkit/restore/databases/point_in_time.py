@@ -64,8 +64,8 @@ class _RecoveredFiles:
 
     name = RECOVERED
 
-    def open(self, name: str) -> BinaryIO:
-        return Path(name).open("rb")
+    def open(self, name: str, path: str = "") -> BinaryIO:
+        return Path(name, path).open("rb")
 
 
 RECOVERED_FILES = cast("Vault", _RecoveredFiles())

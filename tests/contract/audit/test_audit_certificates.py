@@ -160,14 +160,14 @@ def test_tampered_archive_fails_the_audit(
         ServerFilesSource(LocalNode("k3s-mgr"), (str(tls_directory),)),
     ]
     sealed = run.execute(BackupRequest(sources=sources)).descriptor
-    archive = next(source.archive for source in sealed.sources if source.kind == "server-files")
+    changed_path = next(source.path for source in sealed.sources if source.kind == "server-files")
     opened = site.vault.open
 
     @contextmanager
-    def changed(name: str) -> Iterator[VaultReader]:
-        with opened(name) as reader:
+    def changed(name: str, path: str = "") -> Iterator[VaultReader]:
+        with opened(name, path) as reader:
             content = b"".join(iter(lambda: reader.read(1 << 16), b""))
-            yield io.BytesIO(content.replace(b"hidden", b"HIDDEN") if name == archive else content)
+            yield io.BytesIO(content.replace(b"hidden", b"HIDDEN") if path == changed_path else content)
 
     monkeypatch.setattr(site.vault, "open", changed)
     with pytest.raises(VerificationFailed):

@@ -222,7 +222,7 @@ def test_restarted_pod_replaces_its_leftover_archives(shares: Shares, monkeypatc
     for name in NAMES:
         shares.store(name)
     assert shares.seal().complete
-    assert shares.archives()["databases-a"] == ["database-main-a-" + shares.archives()["databases-a"][0][-8:], "point"]
+    assert shares.archives()["databases-a"] == ["small-sources-1", "point"]
 
 
 def job(completed: str = "", failed: str = "") -> Object:

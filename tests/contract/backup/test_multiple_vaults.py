@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from drkit.backup import verify_results
 from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.backup.prune import PruneRun
 from drkit.backup.verify_run import VerifyRun
 from drkit.cli.common import CommandSetup
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
 
 BOTH = ("cluster", "offsite")
+LARGE = SMALL_SOURCE_BYTES + 1
 
 
 class Vaults(dict[str, MemoryVault]):
@@ -80,6 +82,7 @@ class Source:
     name: str
     vaults: Sequence[str] = BOTH
     failures: int = 0
+    size: int = 0
     kind: str = "topology"
     file_name: str = "content"
     open_now: int = 0
@@ -98,7 +101,7 @@ class Source:
         try:
             if number <= self.failures:
                 raise SourceFailed("not now")
-            with MemoryStream(f"{self.name} {number}".encode(), {"revision": number}) as stream:
+            with MemoryStream(f"{self.name} {number}".encode().ljust(self.size), {"revision": number}) as stream:
                 yield stream
         finally:
             with self.lock:
@@ -115,10 +118,11 @@ class SlowVault(MemoryVault):
         *,
         file_name: str,
         comment: str = "",
+        head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         time.sleep(0.05)
-        return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
+        return super().store(name, stream, file_name=file_name, comment=comment, head=head, progress=progress)
 
 
 class Clock(SystemClock):
@@ -144,6 +148,7 @@ class HourLongVault(MemoryVault):
         *,
         file_name: str,
         comment: str = "",
+        head: bytes = b"",
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         """Wait until the second source is prefetched, then skip ahead until it is closed again."""
@@ -157,7 +162,7 @@ class HourLongVault(MemoryVault):
                 return self._second.open_now == 0
 
             until(closed_after_an_hour)
-        return super().store(name, stream, file_name=file_name, comment=comment, progress=progress)
+        return super().store(name, stream, file_name=file_name, comment=comment, head=head, progress=progress)
 
 
 class UnreachableVault(MemoryVault):
@@ -169,10 +174,10 @@ class DamagedVault(MemoryVault):
     """A vault whose descriptors are listed but unreadable."""
 
     @contextmanager
-    def open(self, name: str) -> Iterator[VaultReader]:
+    def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
         if name.endswith(f".{DESCRIPTOR}"):
             raise VerificationFailed(f"vault {self.name}: the archive {name} is damaged")
-        with super().open(name) as reader:
+        with super().open(name, path) as reader:
             yield reader
 
 
@@ -184,10 +189,11 @@ def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
     return Vaults(tmp_path)
 
 
-def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults) -> None:
-    """Each archive gets the details of its own read, and the vaults do not deadlock."""
+@pytest.mark.parametrize("size", [0, LARGE], ids=["small", "large"])
+def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults, size: int) -> None:
+    """Each copy gets the details of its own read, and the vaults do not deadlock."""
     vaults["offsite"] = SlowVault("offsite")
-    sources = [Source(f"topology/{number}") for number in range(8)]
+    sources = [Source(f"topology/{number}", size=size) for number in range(8)]
     sealed = (
         BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
         .execute(BackupRequest(sources=sources))
@@ -226,9 +232,9 @@ def test_retries_wait_for_a_restarting_server(vaults: Vaults) -> None:
 
 def test_prefetched_source_is_closed_during_a_long_wait(vaults: Vaults) -> None:
     """A dump that was started early holds locks, so it is stopped and restarted when its turn comes."""
-    clock, second = Clock(), Source("topology/b", vaults=("cluster",))
+    clock, second = Clock(), Source("topology/b", vaults=("cluster",), size=LARGE)
     vaults["cluster"] = HourLongVault("cluster", clock, second)
-    first = Source("topology/a", vaults=("cluster",))
+    first = Source("topology/a", vaults=("cluster",), size=LARGE)
     outcome = BackupRun(vaults.config, vaults, clock, PlainReporter()).execute(BackupRequest(sources=[first, second]))
     assert outcome.complete
     assert (first.reads, second.reads, second.open_now) == (1, 2, 0)

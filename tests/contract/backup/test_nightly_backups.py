@@ -66,4 +66,4 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     assert size < 1.01 * baseline[1]
     points = catalog.read_catalog(config.cluster.name, vaults, load_verifier(config)).points
     assert len(points) <= RETAINED_POINTS
-    assert len(vaults["cluster"].archives()) == len(points) * (len(sources) + 1)
+    assert len(vaults["cluster"].archives()) == len(points) * 2, "one shared archive and one descriptor each"

@@ -51,9 +51,9 @@ class RecordingVault(MemoryVault):
         self.clock = clock
         self.opened: dict[str, datetime] = {}
 
-    def open(self, name: str) -> AbstractContextManager[VaultReader]:  # type: ignore[override]  # the port's own type
+    def open(self, name: str, path: str = "") -> AbstractContextManager[VaultReader]:  # type: ignore[override]  # the port's own type
         self.opened[name] = self.clock.now()
-        return super().open(name)
+        return super().open(name, path)
 
 
 class History:
@@ -137,7 +137,7 @@ def test_reads_dated_in_the_future_do_not_count(history: History) -> None:
 def test_damage_is_reported_every_night_until_it_is_repaired(history: History) -> None:
     """A damaged archive is not forgotten when other archives have their turn."""
     stored = history.vaults["offsite"]._repository()
-    first, second = [name for name in stored if "topology" in name][:2]
+    first, second = [name for name in stored if "small-sources" in name][:2]
     intact = stored[first]
     other = next(entry for entry in stored.values() if entry.sha256 != intact.sha256)
     stored[first] = replace(other, archive_id=intact.archive_id)

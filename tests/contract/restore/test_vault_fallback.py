@@ -79,8 +79,9 @@ class FailingVault(MemoryVault):
     fail_descriptors = False
 
     @contextmanager
-    def open(self, name: str) -> Iterator[VaultReader]:
-        content = self._repository()[name].content
+    def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
+        with super().open(name, path) as reader:
+            content = reader.read(-1)
         half, error = io.BytesIO(content[: len(content) // 2]), self.error
 
         def read(size: int) -> bytes:

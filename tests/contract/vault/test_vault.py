@@ -64,6 +64,39 @@ def test_dropping_prepared_archives_leaves_no_archive_or_lock(vault: Vault) -> N
     assert read(vault, name(33)) == b"after all"
 
 
+def test_head_precedes_the_stream_and_counts_in_its_checksum(vault: Vault) -> None:
+    head = random.Random(4).randbytes(3_000_001)  # noqa: S311 - data, not a secret
+    with stream(b"the rest") as source_stream:
+        stored = vault.store(name(40), source_stream, file_name="database.dump", head=head)
+    assert read(vault, name(40)) == head + b"the rest"
+    assert (stored.size, stored.sha256) == (len(head) + 8, hashlib.sha256(head + b"the rest").hexdigest())
+
+
+@pytest.mark.parametrize("prepared", [False, True])
+def test_files_of_one_archive_are_read_separately(vault: Vault, *, prepared: bool) -> None:
+    """A path selects neither the paths that it starts nor those that it would match as a pattern."""
+    files = {"a/dump": b"first", "a/dump.sql": b"second", "b/*": b"third", "b/empty": b"", f"{'c' * 120}/ö": b"long"}
+    archive = name(41 + prepared)
+    if prepared:
+        vault.prepare_files(archive)
+        _store(vault, name(43), b"written meanwhile")
+    assert vault.store_files(archive, files).archive in vault.archives()
+    for path, content in {**files, "unknown": b""}.items():
+        with vault.open(archive, path) as reader:
+            assert reader.read(100) == content
+            assert reader.read(100) == b""
+
+
+def test_prepared_files_that_are_never_stored_leave_no_archive_or_lock(vault: Vault) -> None:
+    vault.prepare_files(name(44))
+    vault.drop_prepared()
+    assert name(44) not in _names(vault)
+    vault.store_files(name(44), {"a/dump": b"after all"})
+    with pytest.raises(DrkitError):
+        vault.store_files(name(44), {"a/dump": b"not overwritten"})
+    assert read(vault, name(44)) == b"after all"
+
+
 def test_empty_stream_round_trips(vault: Vault) -> None:
     stored = _store(vault, name(5), b"")
     assert (stored.size, stored.sha256) == (0, hashlib.sha256().hexdigest())

@@ -220,8 +220,8 @@ class _SlowVault(MemoryVault):
     """A vault that returns archives ten bytes at a time."""
 
     @contextmanager
-    def open(self, name: str) -> Iterator[VaultReader]:
-        with super().open(name) as reader:
+    def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
+        with super().open(name, path) as reader:
             yield _SmallBlocks(reader)
 
 

@@ -1,0 +1,184 @@
+"""Small sources share an archive, and still succeed, fail and are verified one by one."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drkit.backup import open_sources
+from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.open_sources import SMALL_SOURCE_BYTES
+from drkit.backup.store_sources import split_in_proportion
+from drkit.backup.verify_run import VerifyRun
+from drkit.common.clock import SystemClock
+from drkit.common.errors import BackupFailed, SourceFailed, VaultConnectionLost, VaultFull
+from drkit.common.progress import PlainReporter
+from drkit.common.streams import background_stream
+from drkit.points.archive_reader import stream_archive
+from drkit.points.signing import load_verifier
+from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
+from tests.contract.memory_vault import MemoryVault
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
+    from typing import Any
+
+    from drkit.common.errors import DrkitError
+    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.vault.vault import StoredFiles
+
+
+class ScriptedSource(Source):
+    """A source whose content is written by a function."""
+
+    def __init__(self, name: str, work: Callable[[Callable[[bytes], None]], object]) -> None:
+        super().__init__(name, ("cluster",))
+        self._work = work
+
+    @contextmanager
+    def open(self) -> Iterator[Any]:
+        with background_stream(lambda write: {"result": self._work(write)}, lambda: None) as stream:
+            yield stream
+
+
+class FailingVault(MemoryVault):
+    """A vault that reports these errors after it has committed an archive of small sources."""
+
+    def __init__(self, *errors: DrkitError) -> None:
+        super().__init__("cluster")
+        self._errors = list(errors)
+
+    def store_files(self, name: str, files: Mapping[str, bytes]) -> StoredFiles:
+        stored = super().store_files(name, files)
+        if self._errors:
+            raise self._errors.pop(0)
+        return stored
+
+
+@pytest.fixture
+def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return Vaults(tmp_path)
+
+
+def sources_of(*sizes: int) -> list[Source]:
+    return [Source(f"topology/{number}", ("cluster",), size=size) for number, size in enumerate(sizes)]
+
+
+def back_up(vaults: Vaults, sources: list[Source]) -> Descriptor:
+    run = BackupRun(vaults.config, vaults, SystemClock(), PlainReporter())
+    return run.execute(BackupRequest(sources=sources)).descriptor
+
+
+def read(vaults: Vaults, entry: SourceEntry) -> bytes:
+    blocks: list[bytes] = []
+    stream_archive(vaults[entry.vault], entry, blocks.append)
+    return b"".join(blocks)
+
+
+def test_only_sources_up_to_the_limit_share_an_archive(vaults: Vaults) -> None:
+    sizes = (20, LARGE, SMALL_SOURCE_BYTES, 2 * LARGE, 30)
+    entries = back_up(vaults, sources_of(*sizes)).sources
+    assert [entry.archive.endswith(".small-sources-1") for entry in entries] == [True, False, True, False, True]
+    assert len(vaults["cluster"].archives()) == 4
+    for entry, size in zip(entries, sizes, strict=True):
+        assert read(vaults, entry) == f"{entry.name} 1".encode().ljust(size)
+
+
+def test_many_small_sources_are_not_all_kept_in_memory(vaults: Vaults) -> None:
+    entries = back_up(vaults, sources_of(*[SMALL_SOURCE_BYTES] * 5)).sources
+    assert [entry.archive.rpartition("-")[2] for entry in entries] == ["1", "1", "2", "2", "3"]
+
+
+def test_source_that_fails_midway_leaves_no_file_and_costs_no_other_source(vaults: Vaults) -> None:
+    def fail(write: Callable[[bytes], None]) -> None:
+        write(b"half a dump")
+        raise SourceFailed("the server crashed")
+
+    first, failed, last = back_up(
+        vaults, [*sources_of(20), ScriptedSource("topology/1", fail), Source("topology/2", ("cluster",))]
+    ).sources
+    assert (first.ok, failed.stored, failed.error, last.ok) == (True, False, "the server crashed", True)
+    with vaults["cluster"].open(first.archive) as reader:
+        assert b"half" not in reader.read(1000)
+
+
+def test_stalled_source_fails_alone(vaults: Vaults, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Stalled(Source):
+        @contextmanager
+        def open(self) -> Iterator[Any]:
+            read_end, write_end = os.pipe()
+            with os.fdopen(read_end, "rb") as stream, os.fdopen(write_end, "wb"):
+                yield stream
+
+    monkeypatch.setattr(open_sources, "STALL_SECONDS", 0.0)
+    stalled, other = back_up(vaults, [Stalled("datastore", ("cluster",)), *sources_of(20)]).sources
+    assert (stalled.error, other.ok) == ("no data received for 0 s", True)
+
+
+def test_closing_does_not_wait_for_a_silent_prefetched_source() -> None:
+    class Silent(Source):
+        @contextmanager
+        def open(self) -> Iterator[Any]:
+            read_end, write_end = os.pipe()
+            with os.fdopen(read_end, "rb") as stream, os.fdopen(write_end, "wb"):
+                opened.set()
+                yield stream
+
+    opened, lock = threading.Event(), threading.Lock()
+    opener = open_sources.SourceOpener([Silent("datastore")], {"datastore": lock}, SystemClock(), lambda _: None)
+    opener.prefetch(0)
+    assert opened.wait(60)
+    opener.close()
+    assert not lock.locked()
+
+
+def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults) -> None:
+    vaults["cluster"], sources = FailingVault(VaultConnectionLost("lost the connection")), sources_of(20, 30)
+    point = back_up(vaults, sources)
+    assert point.complete
+    assert [source.reads for source in sources] == [1, 1]
+    assert [len(read(vaults, entry)) for entry in point.sources] == [20, 30]
+
+
+def test_small_sources_fail_if_their_archive_does(vaults: Vaults) -> None:
+    lost = VaultConnectionLost("lost the connection")
+    vaults["cluster"] = FailingVault(lost, lost)
+    entries = back_up(vaults, sources_of(20, LARGE, 30)).sources
+    assert [entry.error for entry in entries] == [lost.message, "", lost.message]
+
+
+def test_nothing_is_sealed_if_the_vault_is_full(vaults: Vaults) -> None:
+    vaults["cluster"] = FailingVault(VaultFull("is full"))
+    with pytest.raises(BackupFailed, match="is full"):
+        back_up(vaults, sources_of(LARGE, 20))
+    assert not [archive for archive in vaults["cluster"].archives() if archive.name.endswith(".point")]
+
+
+@pytest.mark.parametrize("damaged", [0, 1])
+def test_intact_file_does_not_hide_a_damaged_one(vaults: Vaults, damaged: int) -> None:
+    entry = back_up(vaults, sources_of(20, 30)).sources[damaged]
+    stored = vaults["cluster"]._repository()
+    stored[entry.archive] = replace(stored[entry.archive], files={**stored[entry.archive].files, entry.path: b"other"})
+    for _ in range(2):
+        work = VerifyRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter())
+        coverage = work.read_due(vaults.points())["cluster"]
+        (problem,) = work.findings.problems
+        assert entry.name in problem
+        assert (coverage.read, coverage.archives) == (0, 1)
+
+
+@given(st.integers(0, 2**40), st.lists(st.integers(0, SMALL_SOURCE_BYTES), min_size=1))
+def test_shares_of_the_added_bytes_add_up(total: int, sizes: list[int]) -> None:
+    shares = split_in_proportion(total, sizes)
+    assert (sum(shares), len(shares)) == (total, len(sizes))
+    assert min(shares) >= 0
