@@ -20,7 +20,8 @@ from urllib.parse import urlencode
 
 from drkit.cluster.kube.api import RBAC_DIRECTORY
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
-from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay, shutdown_socket
+from drkit.cluster.kube.shared_socket import SharedSocket
+from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.streams import widen_pipe, write_all
@@ -310,7 +311,7 @@ def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConne
     with ExitStack() as stack:
         stack.callback(_log_websocket, endpoint, path, time.monotonic())
         try:
-            sock = DeferredCloseSocket(open_socket(endpoint, _CONNECT_SECONDS))
+            sock = SharedSocket(open_socket(endpoint, _CONNECT_SECONDS))
             stack.callback(sock.release)
             opening = connect(
                 # ws://, because the socket already does TLS.
@@ -340,27 +341,6 @@ def _handshake(endpoint: ApiEndpoint, path: str) -> tuple[ExitStack, ClientConne
 def _log_websocket(endpoint: ApiEndpoint, path: str, started: float) -> None:
     resource = path.partition("?")[0]  # the query holds scripts
     _log.info("WebSocket %s%s: closed after %.3f s", host_and_port(endpoint), resource, time.monotonic() - started)
-
-
-class DeferredCloseSocket:
-    """A socket that keeps its file descriptor after ``close``, until ``release``.
-
-    The websockets library closes a socket while its thread may still be reading. The next opened file would reuse the
-    descriptor, and OpenSSL would write its 24-byte alert into that file.
-    """
-
-    def __init__(self, sock: socket.socket) -> None:
-        self._socket = sock
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._socket, name)
-
-    def close(self) -> None:
-        shutdown_socket(self._socket)
-
-    def release(self) -> None:
-        """Close the descriptor. No thread may be using it."""
-        self._socket.close()
 
 
 def _handshake_error(endpoint: ApiEndpoint, status: int, body: bytes | bytearray | None) -> KubeRefused:

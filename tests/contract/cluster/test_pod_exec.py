@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import tempfile
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -20,7 +19,7 @@ from websockets.http11 import Request, Response
 from websockets.sync.server import Server, ServerConnection, serve
 
 from drkit.cluster.kube import client, kubeconfig
-from drkit.cluster.kube.pod_exec import PROTOCOLS, DeferredCloseSocket, execute, parse_exec_status
+from drkit.cluster.kube.pod_exec import PROTOCOLS, execute, parse_exec_status
 from drkit.cluster.kube.transport import ApiEndpoint
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from tests.lab.cluster_queries import get_object
@@ -425,17 +424,3 @@ def test_leaving_the_context_stops_the_program_in_the_pod(kube: KubeClient, pod:
     with kube.execute(NAMESPACE, pod, "postgres", ["sleep", "98765"]):
         until(lambda: any("sleep 98765" in line for line in pod_processes(kube, pod)), 30, 0.2)
     until(lambda: not any("98765" in line for line in pod_processes(kube, pod)), 30, 0.2)
-
-
-def test_closed_connection_keeps_its_file_descriptor_until_released() -> None:
-    """Otherwise a remaining reader or writer could access the next file that is opened."""
-    ours, theirs = socket.socketpair()
-    number = ours.fileno()
-    deferred = DeferredCloseSocket(ours)
-    with theirs:
-        deferred.close()
-        assert ours.recv(1) == b""
-        with tempfile.TemporaryFile() as opened:
-            assert opened.fileno() != number
-        deferred.release()
-        assert ours.fileno() == -1

@@ -1,0 +1,81 @@
+"""A socket that one thread may read while others write to it or close it, as the websockets library does."""
+
+from __future__ import annotations
+
+import select
+import socket
+import ssl
+import threading
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from drkit.cluster.kube.transport import shutdown_socket
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+_Result = TypeVar("_Result")
+_RECHECK_MILLISECONDS = 500
+"""TLS can make a writer wait for incoming data, which the reader may consume first."""
+
+
+class SharedSocket:
+    """A blocking socket, with or without TLS, that is safe to use from several threads. The owner must ``release`` it.
+
+    OpenSSL allows one thread at a time in a connection (openssl-threads(7)), and Python does not enforce that. A
+    request that is sent while the reader handles a TLS 1.3 session ticket can get lost. Each call therefore holds a
+    lock and never blocks, and waiting happens outside the lock.
+
+    ``close`` keeps the file descriptor. The next opened file would reuse it, and a reader that is still in OpenSSL
+    would write a 24-byte alert into that file.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.settimeout(0)
+        self._socket = sock
+        self._lock = threading.Lock()
+        self._timeout: float | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._socket, name)
+
+    def settimeout(self, seconds: float | None) -> None:
+        self._timeout = seconds
+
+    def recv(self, size: int) -> bytes:
+        return self._retry(partial(self._socket.recv, size), select.POLLIN)
+
+    def sendall(self, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._retry(partial(self._socket.send, rest), select.POLLOUT) :]
+
+    def shutdown(self, how: int) -> None:
+        socket.socket.shutdown(self._socket, how)  # below TLS: SSLSocket.shutdown would switch decryption off
+
+    def close(self) -> None:
+        shutdown_socket(self._socket)
+
+    def release(self) -> None:
+        """Close the descriptor. No thread may be reading from it."""
+        with self._lock:
+            self._socket.close()
+
+    def _retry(self, operation: Callable[[], _Result], usual_event: int) -> _Result:
+        started = time.monotonic()
+        while True:
+            poll = select.poll()
+            with self._lock:
+                try:
+                    return operation()
+                except ssl.SSLWantReadError:
+                    poll.register(self._socket, select.POLLIN)
+                except ssl.SSLWantWriteError:
+                    poll.register(self._socket, select.POLLOUT)
+                except BlockingIOError:
+                    poll.register(self._socket, usual_event)
+            if self._timeout is not None and time.monotonic() - started >= self._timeout:
+                raise TimeoutError("timed out")
+            poll.poll(_RECHECK_MILLISECONDS)
