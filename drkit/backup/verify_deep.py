@@ -352,7 +352,7 @@ def _load_and_digest(
     archived: dict[str, table_digests.TableDigest] = {}
 
     def read() -> Generator[bytes]:
-        blocks = checked_blocks(vault, source, task, None)
+        blocks = checked_blocks(vault, source, task)
         return blocks if archived else _tee_to_digester(blocks, to_script, source, archived)
 
     with ExitStack() as stack:

@@ -461,7 +461,7 @@ def run_table_restore(
         destination = _find_table_destination(config, copies[name], to)
 
         def restore() -> tuple[str, int]:
-            origin = DumpOrigin(planner.vaults[copies[name].vault], None, config.staging or Path(gettempdir()), task)
+            origin = DumpOrigin(planner.vaults[copies[name].vault], config.staging or Path(gettempdir()), task)
             return restore_table(TargetDatabase(destination, copies[name]), origin, table)
 
         created, rows = copies.with_fallback(restore, progress.warn)

@@ -21,7 +21,6 @@ from drkit.postgres.pg_restore import StoredDump
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from drkit.cluster.nodes.volume_archive import VolumeFile
@@ -41,11 +40,7 @@ _END_OF_ARCHIVE = bytes(1024)
 
 
 def stream_archive(
-    vault: Vault,
-    source: SourceEntry,
-    write: Callable[[bytes], object],
-    task: Task | None = None,
-    opened: AbstractContextManager[VaultReader] | None = None,
+    vault: Vault, source: SourceEntry, write: Callable[[bytes], object], task: Task | None = None
 ) -> None:
     """Pass each block of a source's archive to ``write`` and verify the checksum.
 
@@ -54,23 +49,20 @@ def stream_archive(
 
     Args:
         task: receives the progress in bytes.
-        opened: the archive, if the caller has already opened it.
 
     Raises:
         VerificationFailed: the archive does not match its checksum.
     """
-    with _attribute_errors_to(source), closing(checked_blocks(vault, source, task, opened)) as blocks:
+    with _attribute_errors_to(source), closing(checked_blocks(vault, source, task)) as blocks:
         for block in blocks:
             write(block)
 
 
-def checked_blocks(
-    vault: Vault, source: SourceEntry, task: Task | None, opened: AbstractContextManager[VaultReader] | None
-) -> Generator[bytes]:
+def checked_blocks(vault: Vault, source: SourceEntry, task: Task | None) -> Generator[bytes]:
     """Yield the blocks of an archive. See ``stream_archive``."""
     digest = hashlib.sha256()
     size = 0
-    with _attribute_errors_to(source), opened or vault.open(source.archive, source.path) as reader:
+    with _attribute_errors_to(source), vault.open(source.archive, source.path) as reader:
         pending = b""
         while block := reader.read(_BLOCK_BYTES):
             if pending:
@@ -159,31 +151,18 @@ def read_json_archive(vaults: Mapping[str, Vault], source: SourceEntry) -> dict[
 
 
 @contextmanager
-def open_stored_dump(
-    vault: Vault,
-    source: SourceEntry,
-    parent: Path,
-    task: Task | None,
-    opened: AbstractContextManager[VaultReader] | None = None,
-) -> Iterator[StoredDump]:
+def open_stored_dump(vault: Vault, source: SourceEntry, parent: Path, task: Task | None) -> Iterator[StoredDump]:
     """Open a database's dump for pg_restore. Only a directory dump is written to disk, under ``parent``."""
-    prefetched = iter([opened])
     with ExitStack() as stack:
         if source.details["dump_format"] == CUSTOM_FORMAT:
-            dump = StoredDump(lambda: checked_blocks(vault, source, task, next(prefetched, None)), source.size)
+            dump = StoredDump(lambda: checked_blocks(vault, source, task), source.size)
         else:
-            dump = StoredDump(stack.enter_context(unpack_dump(vault, source, parent, task, opened)), source.size)
+            dump = StoredDump(stack.enter_context(unpack_dump(vault, source, parent, task)), source.size)
         yield stack.enter_context(closing(dump))
 
 
 @contextmanager
-def unpack_dump(
-    vault: Vault,
-    source: SourceEntry,
-    parent: Path,
-    task: Task | None,
-    opened: AbstractContextManager[VaultReader] | None = None,
-) -> Iterator[Path]:
+def unpack_dump(vault: Vault, source: SourceEntry, parent: Path, task: Task | None) -> Iterator[Path]:
     """Unpack a directory-format dump into a temporary directory under ``parent`` and yield its path.
 
     Raises:
@@ -192,7 +171,7 @@ def unpack_dump(
     with workspace(parent) as directory:
         archive = directory / "dump.tar"
         with archive.open("wb") as file:
-            stream_archive(vault, source, file.write, task, opened)
+            stream_archive(vault, source, file.write, task)
         dump = directory / "dump"
         dump.mkdir(mode=0o700)
         # The checksum is verified by now, and GNU tar does not let ".." or absolute names escape the directory.

@@ -18,10 +18,10 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
-from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command, gate
 from drkit.vault.borg_command import Repository
-from drkit.vault.borg_create import STALL_SECONDS, ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
+from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
+from drkit.vault.borg_extract import Extraction
 from drkit.vault.local_state import borg_cache_dir, clear_stale_locks
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
 from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive, StoredFiles
@@ -113,6 +113,7 @@ class BorgVault:
         )
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._prepared: dict[str, ArchiveProcess] = {}
+        self._prefetched: dict[tuple[str, str], Extraction] = {}
 
     @property
     def _label(self) -> str:
@@ -253,19 +254,25 @@ class BorgVault:
                 raise
         return ArchiveCreation(borg, stderr, ours, delay)
 
+    def prefetch(self, name: str, path: str = "") -> None:
+        if (name, path) not in self._prefetched:
+            self._prefetched[name, path] = self._start_extraction(name, path)
+
     def drop_prepared(self) -> None:
         while self._prepared:
             self._prepared.popitem()[1].close()
+        while self._prefetched:
+            self._prefetched.popitem()[1].close()
 
     @contextmanager
     def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
+        prefetched = self._prefetched.pop((name, path), None)
+        with closing(prefetched or self._start_extraction(name, path)) as extraction:
+            yield extraction
+
+    def _start_extraction(self, name: str, path: str) -> Extraction:
         borg, stderr = self._start(borg_command.extract(self.repository, name, path))
-        assert borg.stdout is not None  # noqa: S101 - spawn's default is a pipe
-        try:
-            with closing(ReadAhead(borg.stdout.fileno())) as output:
-                yield _Extraction(self, borg, output, stderr)
-        finally:
-            process.stop(borg)
+        return Extraction(borg, stderr, vault=self.name, lock_wait=self.repository.lock_wait, error_for=self._error_for)
 
     def delete(self, names: Sequence[str]) -> None:
         for start in range(0, len(names), borg_command.MAX_ARCHIVES_PER_CALL):
@@ -392,33 +399,6 @@ class BorgVault:
         if isinstance(error, errors.HostKeyError):
             return host_keys.host_key_error(self.name, self.repository.url, self.repository.ssh)
         return error
-
-
-class _Extraction:
-    """The output of ``borg extract``. EOF is reported only after a successful exit."""
-
-    def __init__(
-        self, vault: BorgVault, borg: subprocess.Popen[bytes], output: ReadAhead, stderr: process.TailReader
-    ) -> None:
-        self._vault, self._borg, self._output, self._stderr = vault, borg, output, stderr
-        self._timeout = vault.repository.lock_wait + STALL_SECONDS  # Borg waits for the lock before any output
-
-    def read(self, size: int) -> bytes:
-        try:
-            block = self._output.read(size, timeout=self._timeout)
-        except TimeoutError as timeout:
-            message = f"vault {self._vault.name}: no data received for {self._timeout:.0f} s"
-            raise errors.VaultConnectionLost(message) from timeout
-        self._timeout = STALL_SECONDS
-        if not block:
-            self._borg.wait(_SHORT_SECONDS)
-            if not borg_command.succeeded(self._borg.returncode):
-                error = self._vault._error_for(self._borg.returncode, self._stderr.text())  # noqa: SLF001 - same module
-                if type(error) is errors.DrkitError and self._borg.returncode == borg_command.GENERIC_ERROR_STATUS:
-                    # A missing segment file or an I/O error has no status of its own.
-                    raise errors.VerificationFailed(error.message, borg_command.DAMAGE_HINT) from error
-                raise error
-        return block
 
 
 def _is_full(directory: Path) -> bool:

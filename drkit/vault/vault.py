@@ -109,8 +109,12 @@ class Vault(Protocol):
         """Like ``prepare``, for a later ``store_files``."""
         ...
 
+    def prefetch(self, name: str, path: str = "") -> None:
+        """Start reading for the next ``open`` of this file, which reports any error. Until then, writers must wait."""
+        ...
+
     def drop_prepared(self) -> None:
-        """Discard prepared archives that were not stored."""
+        """Discard prepared archives that were not stored, and prefetched files that were not opened."""
         ...
 
     def store(

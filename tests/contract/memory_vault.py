@@ -61,6 +61,9 @@ class MemoryVault:
     def prepare_files(self, name: str) -> None:
         """Do nothing: this vault has no startup cost."""
 
+    def prefetch(self, name: str, path: str = "") -> None:
+        """Do nothing: this vault has no startup cost."""
+
     def drop_prepared(self) -> None:
         """Do nothing: this vault prepares no archives."""
 

@@ -110,7 +110,7 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
         stored = vault.store("archive", running, file_name="database.dump")
         details = running.details()
     entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
-    return CaseBackup(entry, DumpOrigin(vault, None, staging, SilentTask()))
+    return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
 
 
 @contextmanager

@@ -81,7 +81,7 @@ class PodRestore:
 
     @property
     def origin(self) -> DumpOrigin:
-        return DumpOrigin(self.vault, None, Path("/nonexistent"), SilentTask())
+        return DumpOrigin(self.vault, Path("/nonexistent"), SilentTask())
 
     def sql(self, database: str, statement: str) -> Any:
         """Return the first column of the first row."""

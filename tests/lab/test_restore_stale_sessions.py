@@ -53,7 +53,7 @@ class ResumedRestore:
 
     def load(self, database: str) -> None:
         """Run the load step as if an earlier attempt had been interrupted."""
-        origin = DumpOrigin(self.vault, None, Path("/nonexistent"), SilentTask())
+        origin = DumpOrigin(self.vault, Path("/nonexistent"), SilentTask())
         load_and_verify.load_dump(self.target_database(database), origin, sessions=1, resumed=True)
 
     def open_stale_session(self, database: str, application: str, *statements: str) -> ManagedSession:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
@@ -28,7 +28,6 @@ from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, 
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
 
     from drkit.common.config.model import Config
     from drkit.points.descriptor import SourceEntry
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from drkit.restore.engine.journal import RestoreHistory
     from drkit.restore.engine.step_graph import RestorePlan, Step
     from drkit.restore.nodes.cluster_api import AdminApi
-    from drkit.vault.vault import Vault, VaultReader
+    from drkit.vault.vault import Vault
 
     StepFunction = Callable[[StepCall], Mapping[str, Any] | None]
 
@@ -63,7 +62,6 @@ class DatabaseRestore:
     ) -> None:
         self._config, self._vaults, self._plan = config, vaults, restore_plan
         self._sources, self._dsns = sources, dsns
-        self._prefetched: dict[str, AbstractContextManager[VaultReader]] = {}
 
     @contextmanager
     def prepare(self, restore_id: str, history: RestoreHistory) -> Iterator[Mapping[str, StepAction]]:
@@ -85,12 +83,12 @@ class DatabaseRestore:
             )
 
     def _prefetch(self, stack: ExitStack, history: RestoreHistory) -> None:
-        """Open the first archives, so that Borg connects while the preflight checks run."""
+        """Start reading the first dumps, so that Borg connects while the preflight checks run."""
         for step in self._steps(database_plan.LOAD)[:PARALLEL_LOADS]:
             source = self._source(step)
             if history.steps.get(step.id) != journal.DONE:
-                reader = stack.enter_context(self._vaults[source.vault].open(source.archive, source.path))
-                self._prefetched[source.name] = nullcontext(reader)
+                self._vaults[source.vault].prefetch(source.archive, source.path)
+                stack.callback(self._vaults[source.vault].drop_prepared)
 
     def _preflight(self, history: RestoreHistory) -> None:
         """Check all databases and raise one combined error. ``TargetNotEmpty`` takes precedence."""
@@ -132,10 +130,8 @@ class DatabaseRestore:
 
     def _load(self, call: StepCall) -> dict[str, Any]:
         database = self._target_database(call.step)
-        # A prefetched archive can be read only once, so a retry reopens it.
-        opened = self._prefetched.pop(database.source.name, None)
         staging = self._config.staging or Path(gettempdir())
-        origin = DumpOrigin(self._vaults[database.source.vault], opened, staging, call.task)
+        origin = DumpOrigin(self._vaults[database.source.vault], staging, call.task)
         # Two databases with one session each use as much CPU as one database with two sessions.
         sessions = max(1, PARALLEL_LOADS // len(self._steps(database_plan.LOAD)))
         return _load(call, database, origin, sessions=sessions, strict=self._plan.request.strict)
@@ -258,7 +254,7 @@ class PodDatabaseSteps:
     def _load(self, call: StepCall) -> dict[str, Any]:
         database = self._target_database(call)
         staging = self._context.config.staging or Path(gettempdir())
-        origin = DumpOrigin(self._context.vaults[database.source.vault], None, staging, call.task)
+        origin = DumpOrigin(self._context.vaults[database.source.vault], staging, call.task)
         return _load(call, database, origin, sessions=self._sessions, strict=self._context.plan.request.strict)
 
     def _target_database(self, call: StepCall) -> TargetDatabase:

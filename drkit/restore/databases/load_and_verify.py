@@ -6,7 +6,7 @@ Every step is idempotent. After a failover it is retried on the new primary a li
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from drkit.common import process
@@ -52,14 +52,13 @@ from drkit.restore.databases.target_database import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from drkit.common.progress import Task
     from drkit.postgres.database_access import DatabaseServer, RestoreDestination
     from drkit.postgres.sql_session import ManagedSession, SqlSession
     from drkit.restore.databases.target_database import TargetDatabase
-    from drkit.vault.vault import Vault, VaultReader
+    from drkit.vault.vault import Vault
 
 
 _LOCK_KEY = 0x64726B6974
@@ -273,8 +272,6 @@ class DumpOrigin:
     """The inputs for reading a dump from its vault."""
 
     vault: Vault
-    opened: AbstractContextManager[VaultReader] | None
-    """The archive, if it is already open."""
     staging: Path
     """The directory in which a directory-format dump may be unpacked."""
     task: Task
@@ -296,13 +293,12 @@ def load_dump(
     """
 
     def step(server: DatabaseServer, attempt: int) -> LoadResult:
-        is_retry = attempt > 1
         load = _DatabaseLoad(
             server=server,
             database=database,
-            origin=replace(origin, opened=None) if is_retry else origin,
+            origin=origin,
             jobs=sessions,
-            resumed=resumed or is_retry,
+            resumed=resumed or attempt > 1,
             strict=strict,
         )
         result = load.into_staging() or load.in_place()
@@ -394,9 +390,8 @@ class _DatabaseLoad:
     @contextmanager
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
         source, origin = self.database.source, self.origin
-        self.origin = replace(origin, opened=None)  # a prefetched archive can be read only once
         program = server.pg_restore(max(system_catalog.server_major(session), client_major(source.details)))
-        with open_stored_dump(origin.vault, source, origin.staging, origin.task, origin.opened) as dump:
+        with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             yield DumpLoad(dump, program, session, source.details)
 
 

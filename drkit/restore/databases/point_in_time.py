@@ -67,6 +67,12 @@ class _RecoveredFiles:
     def open(self, name: str, path: str = "") -> BinaryIO:
         return Path(name, path).open("rb")
 
+    def prefetch(self, name: str, path: str = "") -> None:
+        """Do nothing: a file opens at once."""
+
+    def drop_prepared(self) -> None:
+        """Do nothing: no file is prefetched."""
+
 
 RECOVERED_FILES = cast("Vault", _RecoveredFiles())
 

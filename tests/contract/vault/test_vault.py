@@ -97,6 +97,18 @@ def test_prepared_files_that_are_never_stored_leave_no_archive_or_lock(vault: Va
     assert read(vault, name(44)) == b"after all"
 
 
+def test_prefetching_changes_no_result_and_leaves_no_lock(vault: Vault) -> None:
+    for number in (45, 46):
+        _store(vault, name(number), bytes([number]) * 30_000_000)  # more than is read ahead
+    for number in (45, 46, 47):
+        vault.prefetch(name(number))
+    assert read(vault, name(45)) == read(vault, name(45)) == bytes([45]) * 30_000_000
+    with pytest.raises(NoSuchPoint):
+        read(vault, name(47))
+    vault.drop_prepared()
+    vault.delete([name(45), name(46)])
+
+
 def test_empty_stream_round_trips(vault: Vault) -> None:
     stored = _store(vault, name(5), b"")
     assert (stored.size, stored.sha256) == (0, hashlib.sha256().hexdigest())
