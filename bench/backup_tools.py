@@ -114,11 +114,11 @@ class Drkit:
         sizes = {source["name"]: source["size"] for source in newest["sources"]}
         _check_sizes({name: sizes.get(f"database/{name}", 0) for name in expected_sizes}, expected_sizes, self.name)
 
-    def archive(self, database: str) -> str:
-        """Return the name of a database's newest Borg archive."""
-        listed = json.loads(run([borg(), "list", "--json", self.testbed.box.url(self.name)], self.borg_environment()))
-        suffix = slug(f"database/{database}")
-        return str([entry["name"] for entry in listed["archives"] if entry["name"].endswith(f".{suffix}")][-1])
+    def extract_arguments(self, database: str) -> list[str]:
+        """Return the arguments with which ``borg extract`` finds a database's newest dump."""
+        newest = json.loads(run(list(self.program("points", "--json").argv), self.environment()))["points"][0]
+        (dump,) = (source for source in newest["sources"] if source["name"] == f"database/{database}")
+        return [f"{self.testbed.box.url(self.name)}::{dump['archive']}", *filter(None, [dump["path"]])]
 
     def borg_environment(self) -> dict[str, str]:
         """Return the environment for running Borg directly on drkit's repository."""

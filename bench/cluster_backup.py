@@ -11,7 +11,7 @@ from bench.figures import MEGABYTES, Figure
 from bench.labs import DRKIT, temporary_lab
 from bench.meter import Program
 from drkit.common.errors import DrkitError
-from drkit.lab.generated_files import APPEND_KEY, FULL_KEY
+from drkit.lab.generated_files import write_separate_config
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,9 +45,7 @@ def _measure_lab(testbed: Testbed, results: Results, rounds: int, baseline: Path
 
 def _prepare_backup(testbed: Testbed, lab_config: Path, tool: str, program: str) -> Program:
     """Give a tool its own repositories, signing key and state, because versions may store different formats."""
-    text = lab_config.read_text(encoding="utf-8").replace("/./k3s-", f"/./{tool}-").replace(APPEND_KEY, FULL_KEY)
-    config = lab_config.with_name(f"bench-{tool}.yaml")
-    config.write_text(text.replace("signing.key", f"{tool}.key"), encoding="utf-8")
+    config = write_separate_config(lab_config, f"bench-{tool}")
     env = {**testbed.environment(f"cluster-{tool}"), "PATH": os.environ["PATH"]}
     return Program([program, "backup", "--config", str(config), "--json"], env)
 

@@ -80,9 +80,8 @@ def _analyze(testbed: Testbed) -> Program:
 
 
 def _from_vault(testbed: Testbed, drkit: Drkit) -> Pipeline:
-    env = drkit.borg_environment()
-    archive = f"{testbed.box.url(drkit.name)}::{drkit.archive(_DATABASE)}"
-    return Program([borg(), "extract", "--stdout", archive], env), _pg_restore(testbed)
+    argv = [borg(), "extract", "--stdout", *drkit.extract_arguments(_DATABASE)]
+    return Program(argv, drkit.borg_environment()), _pg_restore(testbed)
 
 
 def _check_row_count(testbed: Testbed, database: str) -> None:

@@ -72,8 +72,8 @@ def rehearse(demo: ClusterDemo) -> None:
 def corrupt(demo: ClusterDemo) -> None:
     """Corrupt one byte on the Storage Box and show that verification fails."""
     with demo.step("Corrupt one byte") as step:
-        home = demo.site.in_container("box", ("sh", "-c", "echo /home/*/k3s-db")).split()
-        location = demo.site.in_container("box", ("python3", "-c", _FLIP_BYTE_SCRIPT, *home[:1])).split()
+        repositories = demo.site.in_container("box", ("sh", "-c", "echo /home/*/k3s-db")).split()
+        location = demo.site.in_container("box", ("python3", "-c", _FLIP_BYTE_SCRIPT, *repositories[:1])).split()
         demo.terminal.line(f"one byte changed on the Storage Box: {location[0]}, byte {int(location[1]):,}", "red")
         demo.drkit("verify", "--from-vault", "databases", expected=_VERIFICATION_FAILED)
         step.result = f"detected, exit code {_VERIFICATION_FAILED}"

@@ -106,28 +106,23 @@ def verify(
         setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
     )
     _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
-    if not as_json and (step := _next_step(verification.findings, verification.access_errors, deep=deep)):
+    _finish(verification.findings, verification.access_errors, deep=deep, as_json=as_json)
+
+
+def _finish(findings: VerifyResults, access_errors: list[DrkitError], *, deep: bool, as_json: bool) -> None:
+    """Print the next step, and exit with the code of the worst outcome."""
+    if findings.problems:
+        code, step = 13, "drkit runbook verification-failed"
+    elif access_errors:
+        raise typer.Exit(access_errors[0].exit_code) if as_json else access_errors[0]  # --json prints one document
+    elif findings.refused:
+        code, step = 3, "fix these objects in the source, then: drkit backup"
+    else:
+        code, step = 0, "see what is left to do: drkit status" if deep else "test a restore: drkit verify --deep"
+    if not as_json:
         print_line(f"next: {step}")
-    _exit_unless_verified(verification.findings, verification.access_errors, as_json=as_json)
-
-
-def _next_step(findings: VerifyResults, access_errors: list[DrkitError], *, deep: bool) -> str:
-    if findings.problems:
-        return "drkit runbook verification-failed"
-    if access_errors:
-        return ""  # the error has a hint
-    if findings.refused:
-        return "fix these objects in the source, then: drkit backup"
-    return "see what is left to do: drkit status" if deep else "test a restore: drkit verify --deep"
-
-
-def _exit_unless_verified(findings: VerifyResults, access_errors: list[DrkitError], *, as_json: bool) -> None:
-    if findings.problems:
-        raise typer.Exit(13)
-    for error in access_errors:
-        raise typer.Exit(error.exit_code) if as_json else error  # --json prints one document
-    if findings.refused:
-        raise typer.Exit(3)
+    if code:
+        raise typer.Exit(code)
 
 
 def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:

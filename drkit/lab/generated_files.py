@@ -140,6 +140,14 @@ def render_drkit_yaml(topology: LabTopology) -> str:
     return "\n".join([*lines, ""])
 
 
+def write_separate_config(lab_config: Path, name: str) -> Path:
+    """Write a copy of a lab's ``drkit.yaml`` beside it, with repositories and a signing key of its own."""
+    text = lab_config.read_text(encoding="utf-8").replace("/./k3s-", f"/./{name}-").replace(APPEND_KEY, FULL_KEY)
+    config = lab_config.with_name(f"{name}.yaml")
+    config.write_text(text.replace("signing.key", f"{name}.key"), encoding="utf-8")
+    return config
+
+
 def _restore_target_lines(topology: LabTopology) -> list[str]:
     hosts = [site.host(topology.zone) for site in SITES]
     servers, agents = (

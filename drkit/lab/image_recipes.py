@@ -28,7 +28,7 @@ BASE_IMAGE = f"{REPOSITORY}/base:{DEBIAN_SUITE}"
 POSTGRES = "postgresql"
 """The workload's PostgreSQL image, which scratch servers use too."""
 _PARENTS = {"box": "sshd", "node": "sshd"}
-"""The recipes that build on another recipe instead of the base image."""
+"""The recipes that build on another recipe instead of the base image. sshd keeps apt's lists for the node's build."""
 _HASH_DIGITS = 12
 
 _EPOCH = "1970-01-01T00:00:00Z"

@@ -150,7 +150,7 @@ def test_another_machine_detects_a_deleted_point_it_never_saw(append_only: Appen
 def test_replaced_archive_stops_prune_even_without_local_state(append_only: AppendOnlySite) -> None:
     point = append_only.backup()
     shutil.rmtree(append_only.site.path / "state/drkit/vaults")
-    (archive,) = [name for name in append_only.archives(point) if "database" in name]
+    (archive,) = [name for name in append_only.archives(point) if "small-sources" in name]
     append_only.delete(archive)
     append_only.attacker_borg("create", "--stdin-name", "database.dump", f"::{archive}", "-", content=b"nothing")
     assert f"{archive} was replaced" in append_only.assert_prune_refuses()
@@ -171,12 +171,12 @@ def test_forged_descriptor_with_a_genuine_summary_stops_prune(append_only: Appen
 
 def test_accepted_loss_no_longer_stops_prune(append_only: AppendOnlySite) -> None:
     first, second = append_only.backup(), append_only.backup()
-    (archive,) = [name for name in append_only.archives(second) if "database" in name]
+    (archive,) = [name for name in append_only.archives(second) if "small-sources" in name]
     append_only.delete(archive)
     assert f"{archive} is missing" in append_only.assert_prune_refuses()
     append_only.site.run("prune", "--accept-missing", first, expect=15)
     assert archive in append_only.site.run("prune", "--accept-missing", second).err
     append_only.site.run("prune")
     (damaged,) = [point for point in append_only.site.points() if point["id"] == second]
-    assert damaged["missing"] == ["database/shop"]
+    assert damaged["missing"] == ["database/shop", "globals/shop"]
     assert first in [point["id"] for point in append_only.site.points()]

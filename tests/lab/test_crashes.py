@@ -36,8 +36,9 @@ KILL_POINTS: dict[str, Callable[[Site, subprocess.Popen[str]], bool]] = {
     "while connecting": lambda _, child: find_descendant(child.pid, "borg") is not None,
     "when pg_dump starts": lambda _, child: find_descendant(child.pid, "pg_dump") is not None,
     "with data in the vault": lambda site, _: _vault_size(site) > 4_000_000,
-    "after the first archive": lambda _, child: "database/first: done" in _stderr_so_far(child),
-    "before the descriptor": lambda _, child: "globals/first: done" in _stderr_so_far(child),
+    "after the first source": lambda _, child: "database/first: done" in _stderr_so_far(child),
+    "while the small sources are stored": lambda _, child: "globals/first: done" in _stderr_so_far(child),
+    "before the descriptor": lambda _, child: "sources in vault databases: done" in _stderr_so_far(child),
 }
 
 

@@ -48,10 +48,10 @@ def test_routine_commands_make_no_avoidable_calls(site: Site, database: Callable
         site.config.write_text(site.config.read_text().replace("lock_wait: 2", ssh))
         site.wrapper = (sys.executable, "-c", _LOG_PROGRAMS)
         site.run("backup")
-        archives = 2 * (3 + 1 + 1)  # in each vault: databases, roles, descriptor
+        files = 2 * (3 + 1 + 1)  # in each vault: databases, roles, descriptor
         for _ in range(2):
             verify = count_calls(site, server, "verify")
-            assert verify == {"logins": 1, "list": 2, "check": 2, "extract": archives, "create": 2}
-        assert count_calls(site, server, "backup") == {"logins": 1, "create": archives}
+            assert verify == {"logins": 1, "list": 2, "check": 2, "extract": files, "create": 2}
+        assert count_calls(site, server, "backup") == {"logins": 1, "import-tar": 2, "create": 2}
         # Testing what each vault's key may do takes a login of its own.
         assert count_calls(site, server, "check") == {"logins": 1 + 2, "list": 2}

@@ -75,7 +75,7 @@ def test_backup_seals_in_the_remaining_vault_and_does_not_recreate_the_lost_one(
 def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: tuple[Site, str]) -> None:
     site, _ = two_vault_site
     site.run("backup")
-    (archive,) = (archive for archive in site.archives() if "database-shop" in archive)
+    (archive,) = (archive for archive in site.archives() if "small-sources" in archive)
     site.borg("delete", f"::{archive}")
     (point,) = site.points()
     assert (point["complete"], point["missing"], point["incomplete_in"]) == (True, [], ["databases"])

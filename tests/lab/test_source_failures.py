@@ -84,7 +84,8 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     assert result.status == 3, result.err
     status = {source["name"]: source["status"] for source in result.json()["point"]["sources"]}
     assert status == {"database/victim": "failed", "database/shop": "ok", "globals/victim": "ok"}
-    assert not any(".database-victim" in name for name in site.archives())
+    stored = "".join(f"{name}\n{site.borg('list', '--short', f'::{name}').out}" for name in site.archives())
+    assert ("database-shop" in stored, "database-victim" in stored) == (True, False)
     assert "was killed" in result.err
     site.run("backup")
     site.run("verify", "--deep")

@@ -138,10 +138,11 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
             {"bulky": bulky}, url=borg_server.url("db", port=proxy.port), vault=ssh_options(borg_server, known_hosts)
         )
         proxy.cut_after(3_000_000)
-        result = site.run("backup", "--json", expect=3)
+        result = site.run("backup", "--json", expect=10)
         assert proxy.cuts > 0
+        assert "lost the connection" in result.err
         error = json.loads(result.out)["error"]
-        assert "nothing was sealed" in error["message"]
+        assert "cannot be reached" in error["message"]
         assert error["transient"]  # the scheduler retries this error
         proxy.heal()
         assert site.points() == []
@@ -274,7 +275,7 @@ def test_deleted_archive_makes_the_point_incomplete_and_an_older_one_is_used(
     site.borg("delete", f"::{victim}")
     newest, older = site.points()
     assert newest["complete"] is False
-    assert newest["missing"] == ["database/shop"]
+    assert newest["missing"] == ["database/shop", "globals/shop"]
     assert older["complete"] is True
     site.run("verify", expect=13)
     plan = site.run("restore", "--to", "spare", "--plan", "--json").json()["plan"]
