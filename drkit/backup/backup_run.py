@@ -154,7 +154,7 @@ class BackupRun:
             return outcome
 
     def _begin(self, created: datetime, request: BackupRequest) -> str:
-        """Choose the point id and start preparing the shared archives while the vaults are opened."""
+        """Choose the point id and start preparing the first archives while the vaults are opened."""
         point = request.part_of or archive_names.new_point_id(created)
         sources = request.sources
         source_locks = {source.name: Lock() for source in sources}

@@ -6,6 +6,7 @@ A source's size is not known in advance, so opening it includes reading its begi
 
 from __future__ import annotations
 
+import io
 import os
 import select
 import threading
@@ -70,7 +71,7 @@ class SourceOpener:
 
     Args:
         source_locks: one lock for each source name, shared by all vaults.
-        on_large: called as soon as a source turns out to be large.
+        on_head: called in that thread with a source and the size of its beginning, which tells whether it is large.
     """
 
     def __init__(
@@ -78,9 +79,9 @@ class SourceOpener:
         sources: Sequence[Source],
         source_locks: Mapping[str, threading.Lock],
         clock: Clock,
-        on_large: Callable[[Source], None],
+        on_head: Callable[[Source, int], None],
     ) -> None:
-        self._sources, self._source_locks, self._clock, self._on_large = sources, source_locks, clock, on_large
+        self._sources, self._source_locks, self._clock, self._on_head = sources, source_locks, clock, on_head
         self._pool = ThreadPoolExecutor(1, "open source")
         self._closed = threading.Event()
         self._prefetched: dict[int, Future[SmallSource | LargeSource]] = {}
@@ -130,11 +131,11 @@ class SourceOpener:
             started = format_timestamp(self._clock.now())
             stream = stack.enter_context(source.open())
             head = self._read_head(stream.fileno())
+            self._on_head(source, len(head))
             if len(head) <= SMALL_SOURCE_BYTES:
                 stream.finish()
                 details, ended = cast("SourceDetails", stream.details()), format_timestamp(self._clock.now())
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)
-            self._on_large(source)
             return LargeSource(
                 source=source,
                 head=head,
@@ -146,10 +147,10 @@ class SourceOpener:
 
     def _read_head(self, descriptor: int) -> bytes:
         """Read to the end of the stream, or until it has yielded more than a small source can have."""
-        head, last_data_at = bytearray(), time.monotonic()
+        head, last_data_at = io.BytesIO(), time.monotonic()
         poll = select.poll()
         poll.register(descriptor, select.POLLIN)
-        while len(head) <= SMALL_SOURCE_BYTES:
+        while head.tell() <= SMALL_SOURCE_BYTES:
             if process.is_stopping():
                 raise KeyboardInterrupt
             if self._closed.is_set():
@@ -157,11 +158,11 @@ class SourceOpener:
             if poll.poll(_POLL_MILLISECONDS):
                 if not (block := os.read(descriptor, _BLOCK_BYTES)):
                     break
-                head += block
+                head.write(block)
                 last_data_at = time.monotonic()
             elif time.monotonic() - last_data_at > STALL_SECONDS:
                 raise SourceFailed(f"no data received for {STALL_SECONDS:.0f} s", "test the connection: drkit check")
-        return bytes(head)
+        return head.getvalue()
 
 
 def _close_unused(opening: Future[SmallSource | LargeSource]) -> None:

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
+from drkit.backup.open_sources import SMALL_SOURCE_BYTES, LargeSource, SmallSource, SourceOpener
 from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
 from drkit.common.clock import format_timestamp
@@ -28,6 +28,7 @@ from drkit.common.errors import (
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
 from drkit.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
+from drkit.points.missing_archives import read_recorded_archives
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -76,7 +77,9 @@ class VaultWriter:
         self.warnings: list[str] = []
         self._cluster, self._point, self._sources = cluster, point, sources
         self._clock, self._reporter = clock, reporter
-        self._opener = SourceOpener(sources, source_locks, clock, self._prepare_large)
+        self._opener = SourceOpener(
+            sources, source_locks, clock, lambda source, size: self._prepare(source, large=size > SMALL_SOURCE_BYTES)
+        )
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
         self._shared_number = 1
@@ -91,9 +94,12 @@ class VaultWriter:
         return self.vault_error is not None and not self.full and not self.archives
 
     def prepare_first(self) -> None:
-        """Start preparing the first shared archive, which nearly every run needs."""
-        with suppress(DrkitError):  # storing runs into the same error and reports it
-            self.vault.prepare_files(self._shared_archive_name())
+        """Start preparing the first source's archive, assuming that it is large unless it was small last time."""
+        recorded = read_recorded_archives(self.vault, self._cluster).archives
+        names = [name for name in map(archive_names.parse_archive_name, recorded) if name]
+        newest = max((name.point for name in names), default=None)
+        parts = {name.part for name in names if name.point == newest}
+        self._prepare(self._sources[0], large=not parts or archive_names.slug(self._sources[0].name) in parts)
 
     def close(self) -> None:
         """Discard prepared archives that were not used."""
@@ -142,9 +148,12 @@ class VaultWriter:
         part = f"{archive_names.SMALL_SOURCES}{self._shared_number}"
         return str(archive_names.ArchiveName(self._cluster, self._point, part))
 
-    def _prepare_large(self, source: Source) -> None:
-        with suppress(DrkitError):  # storing runs into the same error and reports it
-            self.vault.prepare(self._own_archive_name(source), file_name=source.file_name)
+    def _prepare(self, source: Source, *, large: bool) -> None:
+        with suppress(DrkitError, KeyboardInterrupt):  # storing runs into the same error and reports it
+            if large:
+                self.vault.prepare(self._own_archive_name(source), file_name=source.file_name)
+            else:
+                self.vault.prepare_files(self._shared_archive_name())
 
     def _give_up_vault(self, error: DrkitError) -> DrkitError:
         self.vault_error = missing_repository_error(self.vault, error) if isinstance(error, NoRepository) else error

@@ -94,6 +94,28 @@ def test_only_sources_up_to_the_limit_share_an_archive(vaults: Vaults) -> None:
         assert read(vaults, entry) == f"{entry.name} 1".encode().ljust(size)
 
 
+@pytest.mark.parametrize(("size", "expected"), [(20, "small-sources-1"), (LARGE, "topology-0")])
+def test_repeated_backup_starts_borg_for_the_first_source_before_reading_it(
+    vaults: Vaults, size: int, expected: str
+) -> None:
+    """A wrong guess would start Borg in vain, and the right one late."""
+
+    class PreparingVault(MemoryVault):
+        def prepare(self, name: str, *, file_name: str = "") -> None:  # noqa: ARG002 - part of the interface
+            prepared.append((name, sources[0].reads))
+
+        prepare_files = prepare
+
+    vaults["cluster"], sources = PreparingVault("cluster"), sources_of(size)
+    prepared: list[tuple[str, int]] = []
+    back_up(vaults, sources)
+    prepared.clear()
+    (entry,) = back_up(vaults, sources).sources
+    assert expected in entry.archive
+    assert all(expected in name for name, _ in prepared)
+    assert prepared[0][1] == 1, "only the earlier backup has read the source"
+
+
 def test_many_small_sources_are_not_all_kept_in_memory(vaults: Vaults) -> None:
     entries = back_up(vaults, sources_of(*[SMALL_SOURCE_BYTES] * 5)).sources
     assert [entry.archive.rpartition("-")[2] for entry in entries] == ["1", "1", "2", "2", "3"]
@@ -135,7 +157,7 @@ def test_closing_does_not_wait_for_a_silent_prefetched_source() -> None:
                 yield stream
 
     opened, lock = threading.Event(), threading.Lock()
-    opener = open_sources.SourceOpener([Silent("datastore")], {"datastore": lock}, SystemClock(), lambda _: None)
+    opener = open_sources.SourceOpener([Silent("datastore")], {"datastore": lock}, SystemClock(), lambda *_: None)
     opener.prefetch(0)
     assert opened.wait(60)
     opener.close()
