@@ -80,7 +80,7 @@ def test_archive_missing_from_one_vault_is_read_from_the_other(two_vault_site: t
     (point,) = site.points()
     assert (point["complete"], point["missing"], point["incomplete_in"]) == (True, [], ["databases"])
     result = site.run("restore", "--to", "spare", "--only", "databases")
-    assert "incomplete in vault databases: database/shop from vault offsite" in result.out + result.err
+    assert "incomplete in vault databases: database/shop, globals/shop from vault offsite" in result.err
 
 
 def test_each_vault_is_pruned_independently(two_vault_site: tuple[Site, str], small_database: str) -> None:
