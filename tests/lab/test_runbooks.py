@@ -202,7 +202,7 @@ def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: Runboo
     vaults = [f"  {name}: {{url: with-{name}, passphrase: {{file: passphrase}}}}" for name in ("cluster", "databases")]
     lines[lines.index("vaults:") + 1 : lines.index("vaults:") + 1] = vaults
     (runbook_lab.directory / "with-volume.yaml").write_text("\n".join([*lines, ""]))
-    result = finish(runbook_lab.shell("drkit backup --config with-volume.yaml --json"))
+    result = finish(runbook_lab.shell("XDG_STATE_HOME=$PWD/with-volume drkit backup --config with-volume.yaml --json"))
     assert result.status == 0, f"{result.out}\n{result.err}"
     for obj in (deployment, claim):
         runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
