@@ -17,7 +17,7 @@ import pytest
 
 from drkit.common.errors import VaultLocked, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.vault import borg, borg_create
+from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
 from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
 from tests.contract.conftest import PASSPHRASE, local_repository
@@ -112,7 +112,7 @@ def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.Mon
         vault.create()
     _fill(vaults[2], b"content")
     monkeypatch.setattr(BorgVault._call, "__defaults__", (1.0,))
-    for module in (borg, borg_create):
+    for module in (borg_extract, borg_create):
         monkeypatch.setattr(module, "STALL_SECONDS", 5.0)
     locks = [Path(vault.repository.url) / "lock.exclusive" for vault in vaults]
     for lock in locks:
