@@ -24,8 +24,8 @@ HELP = "--help"
 BORG = "borg list --json"
 _TARGET = 2.0
 _HELP_SECONDS = 0.25
-_ARCHIVES_PER_POINT = 3
-"""The database, the globals and the descriptor."""
+_ARCHIVES_PER_POINT = 2
+"""The shared archive of the database and the globals, and the descriptor."""
 
 
 class _LocalDrkit(Drkit):
