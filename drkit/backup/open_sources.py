@@ -14,15 +14,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, SourceFailed
-from drkit.vault.borg_create import STALL_SECONDS
+from drkit.vault.vault import STALL_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from concurrent.futures import Future
 
     from drkit.backup.sources.source import Source, SourceStream
@@ -66,12 +66,18 @@ class LargeSource:
     """Monotonic time."""
 
 
+class PrepareArchive(Protocol):
+    """Starts preparing the archive into which a source will go."""
+
+    def __call__(self, source: Source, *, large: bool) -> None: ...
+
+
 class SourceOpener:
     """Opens sources in a thread. The caller must ``close`` it.
 
     Args:
         source_locks: one lock for each source name, shared by all vaults.
-        on_head: called in that thread with a source and the size of its beginning, which tells whether it is large.
+        prepare: called in that thread as soon as it is known whether a source is large.
     """
 
     def __init__(
@@ -79,9 +85,9 @@ class SourceOpener:
         sources: Sequence[Source],
         source_locks: Mapping[str, threading.Lock],
         clock: Clock,
-        on_head: Callable[[Source, int], None],
+        prepare: PrepareArchive,
     ) -> None:
-        self._sources, self._source_locks, self._clock, self._on_head = sources, source_locks, clock, on_head
+        self._sources, self._source_locks, self._clock, self._prepare = sources, source_locks, clock, prepare
         self._pool = ThreadPoolExecutor(1, "open source")
         self._closed = threading.Event()
         self._prefetched: dict[int, Future[SmallSource | LargeSource]] = {}
@@ -131,8 +137,9 @@ class SourceOpener:
             started = format_timestamp(self._clock.now())
             stream = stack.enter_context(source.open())
             head = self._read_head(stream.fileno())
-            self._on_head(source, len(head))
-            if len(head) <= SMALL_SOURCE_BYTES:
+            large = len(head) > SMALL_SOURCE_BYTES
+            self._prepare(source, large=large)
+            if not large:
                 stream.finish()
                 details, ended = cast("SourceDetails", stream.details()), format_timestamp(self._clock.now())
                 return SmallSource(source=source, content=head, details=details, started=started, ended=ended)

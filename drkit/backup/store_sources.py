@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from drkit.backup.open_sources import SMALL_SOURCE_BYTES, LargeSource, SmallSource, SourceOpener
+from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
 from drkit.common.clock import format_timestamp
@@ -24,6 +24,7 @@ from drkit.common.errors import (
     SourceInterrupted,
     VaultConnectionLost,
     VaultFull,
+    VaultUnreachable,
 )
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
@@ -77,9 +78,7 @@ class VaultWriter:
         self.warnings: list[str] = []
         self._cluster, self._point, self._sources = cluster, point, sources
         self._clock, self._reporter = clock, reporter
-        self._opener = SourceOpener(
-            sources, source_locks, clock, lambda source, size: self._prepare(source, large=size > SMALL_SOURCE_BYTES)
-        )
+        self._opener = SourceOpener(sources, source_locks, clock, self._prepare)
         self._entries: dict[str, SourceEntry] = {}
         self._unstored: list[SmallSource] = []
         self._shared_number = 1
@@ -237,7 +236,9 @@ class VaultWriter:
     def _store_files_with_retry(self, files: Mapping[str, bytes]) -> StoredFiles:
         try:
             return self._store_files(files)
-        except VaultConnectionLost as error:  # one lost connection must not cost many sources
+        except VaultUnreachable as error:  # one lost connection must not cost many sources
+            if not error.transient:
+                raise
             self._reporter.note(f"{error.message}; retrying")
             return self._store_files(files)
 
@@ -277,7 +278,8 @@ class VaultWriter:
 
 def split_in_proportion(total: int, weights: Sequence[int]) -> list[int]:
     """Return whole shares that add up to ``total``. If all weights are zero, the last share gets everything."""
-    shares = [total * weight // max(1, sum(weights)) for weight in weights[:-1]]
+    total_weight = max(1, sum(weights))
+    shares = [total * weight // total_weight for weight in weights[:-1]]
     return [*shares, total - sum(shares)]
 
 

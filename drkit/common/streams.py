@@ -8,7 +8,7 @@ import queue
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
 from drkit.common.errors import DrkitError, SourceFailed
 
@@ -257,10 +257,15 @@ class MemoryStream:
         return self._details
 
 
+def new_memory_file() -> IO[bytes]:
+    """Return an empty file for writing that never touches a disk. The caller must close it."""
+    return os.fdopen(os.memfd_create("drkit"), "wb")
+
+
 @contextmanager
 def memory_file(content: bytes) -> Iterator[Path]:
     """Yield the path of a file that never touches a disk. Child processes can open it too."""
-    with os.fdopen(os.memfd_create("drkit"), "wb") as file:
+    with new_memory_file() as file:
         os.fchmod(file.fileno(), 0o600)  # ssh and libpq refuse keys that other users can read
         file.write(content)
         file.flush()

@@ -88,14 +88,14 @@ def rehearse(
         documents = {site.host: site.write_documents(DOCUMENTS) for site in sites}
     archive = artifacts.save_archive(sorted(prepare_images(engine, files, reporter)))
     token = files.secret(HCLOUD_TOKEN)
-    _declare_coredns_patch(files.config)
+    declare_coredns_patch(files.config)
     if under_load:
         enable_archiving(files.config)
     with serve_lab_api(engine, spec.name, token, reporter, images=archive) as api:
         backup = _run_drkit(files, api, "backup", "--json")
         writes = load_until_disaster(files.config, sites[0].try_write) if under_load else []
         with reporter.task("destroying every node"):
-            _destroy_nodes(engine, lab, api)
+            destroy_nodes(engine, lab, api)
         report = _run_drkit(files, api, "restore", "--to", TARGET, "--mode", mode, "--json")
         with reporter.task("comparing documents"):
             comparisons = {site.host: site.compare(documents[site.host]) for site in sites}
@@ -121,7 +121,7 @@ def rehearse(
     return document
 
 
-def _declare_coredns_patch(config: Path) -> None:
+def declare_coredns_patch(config: Path) -> None:
     """Declare the workload's CoreDNS patch in ``drkit.yaml``, because k3s reverts it when the new cluster starts."""
     patch = {
         "apiVersion": "apps/v1",
@@ -171,7 +171,7 @@ def _run_drkit(files: LabFiles, api: HetznerStandIn, command: str, *arguments: s
     return document
 
 
-def _destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) -> None:
+def destroy_nodes(engine: DockerClient, lab: LabTopology, api: HetznerStandIn) -> None:
     """Delete every node and its disks through the API."""
     import hcloud  # noqa: PLC0415 - the import takes 0.3 s
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from drkit.common import process
 from drkit.common.errors import RestoreFailed
-from drkit.common.streams import widen_pipe, write_all
+from drkit.common.streams import new_memory_file, widen_pipe, write_all
 from drkit.postgres import sql_session
 from drkit.postgres.connection import UNDO_DATABASE_ROLE, libpq_environment
 from drkit.postgres.dump_format import TABLE_DATA, DumpReader, InvalidDump, barrier_entry, file_blocks, statement_entry
@@ -113,7 +113,7 @@ class LocalPgRestore:
         with ExitStack() as stack:
             env, descriptors = stack.enter_context(restore_environment(self.dsn))
             if as_file:
-                file = stack.enter_context(os.fdopen(os.memfd_create("archive"), "wb"))
+                file = stack.enter_context(new_memory_file())
                 file.writelines(blocks)
                 file.flush()
                 argv.append(f"/proc/self/fd/{file.fileno()}")

@@ -14,10 +14,11 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
+from drkit.common.streams import new_memory_file
 from drkit.vault import borg_command, gate
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
 
 _log = logging.getLogger(__name__)
+_Writer = TypeVar("_Writer", bound=ArchiveProcess)
 
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
@@ -112,7 +114,8 @@ class BorgVault:
             state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file
         )
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
-        self._prepared: dict[str, ArchiveProcess] = {}
+        self._creations: dict[str, ArchiveCreation] = {}
+        self._imports: dict[str, ArchiveImport] = {}
         self._prefetched: dict[tuple[str, str], Extraction] = {}
 
     @property
@@ -170,12 +173,12 @@ class BorgVault:
 
     def prepare(self, name: str, *, file_name: str) -> None:
         """Start Borg and ``borg serve`` early, without locking. Local repositories do not need this."""
-        if self._ssh is not None and name not in self._prepared:
-            self._prepared[name] = self._start_creation(name, file_name, "", self._ssh.new_delay())
+        if self._ssh is not None and name not in self._creations:
+            self._creations[name] = self._start_creation(name, file_name, "", self._ssh.new_delay())
 
     def prepare_files(self, name: str) -> None:
-        if self._ssh is not None and name not in self._prepared:
-            self._prepared[name] = self._start_import(name, _memory_file(), self._ssh.new_delay())
+        if self._ssh is not None and name not in self._imports:
+            self._imports[name] = self._start_import(name, new_memory_file(), self._ssh.new_delay())
 
     def store(
         self,
@@ -188,29 +191,20 @@ class BorgVault:
         progress: Callable[[int], None] = lambda _: None,
     ) -> StoredArchive:
         """Store a stream; see ``drkit.vault.gate`` for why an unfinished one is never committed."""
-        creation = self._take_prepared(name)
-        if not isinstance(creation, ArchiveCreation):
-            creation = self._start_creation(name, file_name, comment, None)
+        creation = _take_alive(self._creations, name) or self._start_creation(name, file_name, comment, None)
         with self._writing(creation):
             transfer, stdout = creation.feed(head, stream, progress, self.repository.lock_wait)
         stored = self._parse_result(name, creation, stdout, started=transfer.started)
         return StoredArchive(stored.archive, transfer.size, transfer.sha256, stored.added)
 
     def store_files(self, name: str, files: Mapping[str, bytes]) -> StoredFiles:
-        prepared = self._take_prepared(name)
-        tar = prepared.tar if isinstance(prepared, ArchiveImport) else _memory_file()
+        prepared = _take_alive(self._imports, name)
+        tar = prepared.tar if prepared else new_memory_file()
         write_tar(tar, files)
-        tar_import = prepared if isinstance(prepared, ArchiveImport) else self._start_import(name, tar, None)
+        tar_import = prepared or self._start_import(name, tar, None)
         with self._writing(tar_import):
             stdout = tar_import.finish(self.repository.lock_wait)
         return self._parse_result(name, tar_import, stdout, started=False)
-
-    def _take_prepared(self, name: str) -> ArchiveProcess | None:
-        prepared = self._prepared.pop(name, None)
-        if prepared is not None and not prepared.is_alive():  # lost its connection; a new one may succeed
-            prepared.close()
-            return None
-        return prepared
 
     @contextmanager
     def _writing(self, writer: ArchiveProcess) -> Iterator[None]:
@@ -259,10 +253,9 @@ class BorgVault:
             self._prefetched[name, path] = self._start_extraction(name, path)
 
     def drop_prepared(self) -> None:
-        while self._prepared:
-            self._prepared.popitem()[1].close()
-        while self._prefetched:
-            self._prefetched.popitem()[1].close()
+        for started in (self._creations, self._imports, self._prefetched):
+            while started:
+                started.popitem()[1].close()
 
     @contextmanager
     def open(self, name: str, path: str = "") -> Iterator[VaultReader]:
@@ -418,8 +411,12 @@ def narrowest_glob(names: set[str]) -> str:
     return f"{prefix}*{suffix}"
 
 
-def _memory_file() -> IO[bytes]:
-    return os.fdopen(os.memfd_create("small sources"), "wb")
+def _take_alive(prepared: dict[str, _Writer], name: str) -> _Writer | None:
+    writer = prepared.pop(name, None)
+    if writer is not None and not writer.is_alive():  # lost its connection; a new one may succeed
+        writer.close()
+        return None
+    return writer
 
 
 def _secret_pipe(secret: str) -> int:

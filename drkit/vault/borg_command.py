@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15
 ALIVE_COUNT = 4
+EXIT_SECONDS = 600.0
+"""How long Borg may take to exit after its output has ended, for example to save its cache."""
 MAX_ARCHIVES_PER_CALL = 400
 """Keeps the command line well below the kernel's limit."""
 

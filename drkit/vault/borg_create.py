@@ -6,13 +6,10 @@ complete before Borg opens the repository.
 
 from __future__ import annotations
 
-import io
 import os
 import select
 import socket
 import subprocess
-import tarfile
-import time
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import IO, TYPE_CHECKING
@@ -20,19 +17,16 @@ from typing import IO, TYPE_CHECKING
 from drkit.common import process
 from drkit.common.errors import VaultConnectionLost
 from drkit.common.streams import MemoryStream
+from drkit.common.tar import TarEntry, TarWriter
 from drkit.vault import gate
+from drkit.vault.borg_command import EXIT_SECONDS
+from drkit.vault.vault import STALL_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
     from drkit.vault.vault import ArchiveInput
-
-
-STALL_SECONDS = 900.0
-"""How long a stream may stall once Borg has the lock. Also bounds the wait for a dead server."""
-_EXIT_SECONDS = 600.0
-"""How long Borg may take to save its cache after printing its result."""
 
 
 class SshDelay:
@@ -90,7 +84,7 @@ class ArchiveProcess:
             raise VaultConnectionLost(f"made no progress for {timeout:.0f} s")
         stdout = self._stdout.read()
         with suppress(subprocess.TimeoutExpired):
-            self.borg.wait(_EXIT_SECONDS)
+            self.borg.wait(EXIT_SECONDS)
         return stdout
 
 
@@ -119,11 +113,10 @@ class ArchiveImport(ArchiveProcess):
 
 def write_tar(file: IO[bytes], contents: Mapping[str, bytes]) -> None:
     """Write contents by path as a tar archive, and rewind the file for the process that shares its position."""
-    with tarfile.open(fileobj=file, mode="w") as tar:
-        for path, content in contents.items():
-            member = tarfile.TarInfo(path)
-            member.size, member.mode, member.mtime = len(content), 0o600, int(time.time())
-            tar.addfile(member, io.BytesIO(content))
+    tar = TarWriter(file.write)
+    for path, content in contents.items():
+        tar.add(TarEntry(path), content)
+    tar.close()
     file.flush()
     os.lseek(file.fileno(), 0, os.SEEK_SET)
 

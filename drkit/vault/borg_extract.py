@@ -7,14 +7,11 @@ from typing import TYPE_CHECKING
 from drkit.common import errors, process
 from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command
-from drkit.vault.borg_create import STALL_SECONDS
+from drkit.vault.vault import STALL_SECONDS
 
 if TYPE_CHECKING:
     import subprocess
     from collections.abc import Callable
-
-
-_EXIT_SECONDS = 600.0
 
 
 class Extraction:
@@ -56,7 +53,7 @@ class Extraction:
         process.stop(self._borg)
 
     def _require_success(self) -> None:
-        status = self._borg.wait(_EXIT_SECONDS)
+        status = self._borg.wait(borg_command.EXIT_SECONDS)
         if borg_command.succeeded(status):
             return
         error = self._error_for(status, self._stderr.text())

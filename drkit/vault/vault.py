@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 
 V = TypeVar("V")
 
+STALL_SECONDS = 900.0
+"""How long a stream to or from a vault may stall once it has started. Also bounds the wait for a dead server."""
+
 
 @dataclass(frozen=True)
 class Archive:

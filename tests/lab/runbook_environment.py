@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.lab import running_lab
 from drkit.lab.generated_files import TARGET
-from drkit.lab.rehearse import _destroy_nodes
+from drkit.lab.rehearse import destroy_nodes
 from drkit.lab.topology import ContainerRole
 from tests.lab.lab_commands import kubectl
 from tests.lab.lost_cluster import SPARES, request_document, spare_machines
@@ -177,7 +177,7 @@ class RunbookLab:
 
     def destroy_nodes(self) -> None:
         """Destroy every node with its disks. The API must know, or it would report the servers as running."""
-        _destroy_nodes(self.engine, self.topology, self.api)
+        destroy_nodes(self.engine, self.topology, self.api)
 
     def dns_records(self) -> dict[str, tuple[str, ...]]:
         dns = self.engine.containers.get(self.topology.first(ContainerRole.DNS).name)

@@ -23,7 +23,7 @@ from drkit.lab.generated_files import HCLOUD_TOKEN
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.image_recipes import POSTGRES, read_recipe
 from drkit.lab.packages import install_postgresql
-from drkit.lab.rehearse import _destroy_nodes
+from drkit.lab.rehearse import destroy_nodes
 from drkit.lab.storage_box_server import run_storage_box
 from drkit.lab.workload import artifacts
 from tests.lab.cluster_queries import cluster_status
@@ -307,7 +307,7 @@ def test_restore(
         reader.environment |= {"HCLOUD_TOKEN": token, "HCLOUD_ENDPOINT": api.endpoint}
         reader.configure(cluster_section(lab, token={"env": "HCLOUD_TOKEN"}), page.settings[0])
         reader.run("drkit backup")
-        _destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
+        destroy_nodes(docker_engine, topology, api)  # through the API, which would otherwise report them as running
         output = reader.run_example(page)
         assert "docfast: row counts of the restored tables match the backup" in output
         # k3s reverts the workload's patch of CoreDNS, which the example does not declare.

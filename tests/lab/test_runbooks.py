@@ -19,6 +19,7 @@ from drkit.common.progress import PlainReporter
 from drkit.lab import docker_engine, running_lab
 from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.rehearse import declare_coredns_patch
 from drkit.lab.workload import artifacts
 from tests.lab.lab_commands import COLD_START_SECONDS
 from tests.lab.lost_cluster import SPARES
@@ -55,6 +56,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
         patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
         assert locate_lab_files(name).directory == files
         runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
+        declare_coredns_patch(runbook_lab.config)
         runbook_lab.prepare()
         runbook_lab.write_documents(10)
         runbook_lab.backup()

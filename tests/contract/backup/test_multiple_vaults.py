@@ -181,14 +181,6 @@ class DamagedVault(MemoryVault):
             yield reader
 
 
-@pytest.fixture
-def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
-    """Return two vaults with their own state and cache directories."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return Vaults(tmp_path)
-
-
 @pytest.mark.parametrize("size", [0, LARGE], ids=["small", "large"])
 def test_source_is_read_once_per_vault_and_never_concurrently(vaults: Vaults, size: int) -> None:
     """Each copy gets the details of its own read, and the vaults do not deadlock."""

@@ -18,7 +18,14 @@ from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.backup.store_sources import split_in_proportion
 from drkit.backup.verify_run import VerifyRun
 from drkit.common.clock import SystemClock
-from drkit.common.errors import BackupFailed, SourceFailed, VaultConnectionLost, VaultFull
+from drkit.common.errors import (
+    BackupFailed,
+    HostKeyError,
+    SourceFailed,
+    VaultConnectionLost,
+    VaultFull,
+    VaultUnreachable,
+)
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import background_stream
 from drkit.points.archive_reader import stream_archive
@@ -28,7 +35,6 @@ from tests.contract.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
     from typing import Any
 
     from drkit.common.errors import DrkitError
@@ -49,6 +55,21 @@ class ScriptedSource(Source):
             yield stream
 
 
+class SilentSource(Source):
+    """A source that neither sends data nor ends."""
+
+    def __init__(self) -> None:
+        super().__init__("datastore", ("cluster",))
+        self.opened = threading.Event()
+
+    @contextmanager
+    def open(self) -> Iterator[Any]:
+        read_end, write_end = os.pipe()
+        with os.fdopen(read_end, "rb") as stream, os.fdopen(write_end, "wb"):
+            self.opened.set()
+            yield stream
+
+
 class FailingVault(MemoryVault):
     """A vault that reports these errors after it has committed an archive of small sources."""
 
@@ -61,13 +82,6 @@ class FailingVault(MemoryVault):
         if self._errors:
             raise self._errors.pop(0)
         return stored
-
-
-@pytest.fixture
-def vaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Vaults:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return Vaults(tmp_path)
 
 
 def sources_of(*sizes: int) -> list[Source]:
@@ -135,41 +149,33 @@ def test_source_that_fails_midway_leaves_no_file_and_costs_no_other_source(vault
 
 
 def test_stalled_source_fails_alone(vaults: Vaults, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Stalled(Source):
-        @contextmanager
-        def open(self) -> Iterator[Any]:
-            read_end, write_end = os.pipe()
-            with os.fdopen(read_end, "rb") as stream, os.fdopen(write_end, "wb"):
-                yield stream
-
     monkeypatch.setattr(open_sources, "STALL_SECONDS", 0.0)
-    stalled, other = back_up(vaults, [Stalled("datastore", ("cluster",)), *sources_of(20)]).sources
+    stalled, other = back_up(vaults, [SilentSource(), *sources_of(20)]).sources
     assert (stalled.error, other.ok) == ("no data received for 0 s", True)
 
 
 def test_closing_does_not_wait_for_a_silent_prefetched_source() -> None:
-    class Silent(Source):
-        @contextmanager
-        def open(self) -> Iterator[Any]:
-            read_end, write_end = os.pipe()
-            with os.fdopen(read_end, "rb") as stream, os.fdopen(write_end, "wb"):
-                opened.set()
-                yield stream
-
-    opened, lock = threading.Event(), threading.Lock()
-    opener = open_sources.SourceOpener([Silent("datastore")], {"datastore": lock}, SystemClock(), lambda *_: None)
+    source, lock = SilentSource(), threading.Lock()
+    opener = open_sources.SourceOpener([source], {"datastore": lock}, SystemClock(), lambda *_, **__: None)
     opener.prefetch(0)
-    assert opened.wait(60)
+    assert source.opened.wait(60)
     opener.close()
     assert not lock.locked()
 
 
-def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults) -> None:
-    vaults["cluster"], sources = FailingVault(VaultConnectionLost("lost the connection")), sources_of(20, 30)
+@pytest.mark.parametrize("error", [VaultConnectionLost("lost the connection"), VaultUnreachable("connection reset")])
+def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults, error: DrkitError) -> None:
+    vaults["cluster"], sources = FailingVault(error), sources_of(20, 30)
     point = back_up(vaults, sources)
     assert point.complete
     assert [source.reads for source in sources] == [1, 1]
     assert [len(read(vaults, entry)) for entry in point.sources] == [20, 30]
+
+
+def test_changed_host_key_is_not_retried(vaults: Vaults) -> None:
+    vaults["cluster"] = FailingVault(HostKeyError("the host key has changed"))
+    entries = back_up(vaults, sources_of(LARGE, 20)).sources
+    assert [entry.error for entry in entries] == ["", "the host key has changed"]
 
 
 def test_small_sources_fail_if_their_archive_does(vaults: Vaults) -> None:
