@@ -7,7 +7,11 @@ import subprocess
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.common.errors import NOT_SAFE
+from drkit.postgres.programs import find_client
+from tests.lab.guide_reader import fill_in
 from tests.runbooks import document, guide
 
 if TYPE_CHECKING:
@@ -49,6 +53,29 @@ def test_quick_start_then_verification_and_escrow(
     for name in ("drkit.yaml", "databases.passphrase", "signing.key", "signing.key.pub"):
         config.with_name(name).unlink()
     assert re.search(r"\d{8}T\d{6}Z-", site.run_block(recover).out)
+
+
+@pytest.mark.parametrize(("rows", "part"), [(10, "small-sources-1"), (300_000, "database-shop")])
+def test_dump_is_extracted_with_borg_alone(site: Site, database: Callable[..., str], rows: int, part: str) -> None:
+    source = database(f"create table notes as select md5(i::text) from generate_series(1, {rows}) i")
+    site.write({"shop": source})
+    site.run("backup")
+    page = fill_in(
+        guide("troubleshooting"), {"VAULT_URL": str(site.vault), "PASSPHRASE_FILE": str(site.path / "passphrase")}
+    )
+    block = page.blocks[1]
+    names = site.run_block(replace(block, text=block.text.partition("mkdir")[0])).out.split()
+    (archive,) = (name for name in names if f".{part}" in name)
+
+    site.run_block(replace(block, text=block.text.replace("ARCHIVE", archive)))
+
+    (dump,) = (site.path / "extracted").rglob("database.dump")
+    copy = database()
+    subprocess.run(
+        [find_client("pg_restore", site.postgres.major), "-d", site.postgres.address(copy), dump], check=True
+    )
+    with site.connect(copy) as connection:
+        assert connection.execute("select count(*) from notes").fetchone() == (rows,)
 
 
 def test_dns_script_replaces_all_values_of_a_record(tmp_path: Path) -> None:
