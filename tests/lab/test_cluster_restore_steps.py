@@ -6,7 +6,6 @@ These tests use real API servers without nodes. See ``tests.lab.test_restore_clu
 from __future__ import annotations
 
 import hashlib
-import io
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from importlib import resources
@@ -34,6 +33,7 @@ from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
 from drkit.restore.objects.suspend_workloads import suspend
 from drkit.restore.request import RestoreRequest
+from tests.contract.memory_vault import MemoryVault
 from tests.lab import sample_objects
 from tests.lab.planes import Plane, plane
 
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from drkit.restore.engine.executor import StepAction
     from drkit.restore.nodes.node_steps import NodeSetups
     from drkit.restore.nodes.server_access import TargetMachines
-    from drkit.vault.vault import Vault
     from tests.manifest_export import Exported
 
 
@@ -154,26 +153,17 @@ class ActionRunner:
             return self.results[action]
 
 
-@dataclass(frozen=True)
-class FakeVault:
-    """A read-only vault with one archive."""
-
-    content: bytes
-
-    @contextmanager
-    def open(self, _: str) -> Iterator[io.BytesIO]:
-        yield io.BytesIO(self.content)
-
-
 @contextmanager
 def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[ActionRunner]:
     """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
     digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
-    entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", size=size, sha256=digest)
+    entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", path="manifests.tar", size=size, sha256=digest)
     entry.details.update(exported.details)
     config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
     plan = RestorePlan("new", (), (), mode="manifests", request=RestoreRequest(**options))
-    vaults: dict[str, Vault] = {"cluster": cast("Vault", FakeVault(exported.archive))}
+    vaults = {"cluster": MemoryVault("cluster")}
+    vaults["cluster"].create()
+    vaults["cluster"].store_files(entry.archive, {entry.path: exported.archive})
     sources = {"manifests": entry}
     context = RestoreContext(plan, config, vaults, sources, {}, clock=SystemClock(), reporter=PlainReporter())
     machines = cast("TargetMachines", SimpleNamespace(planned={}))

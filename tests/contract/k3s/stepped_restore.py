@@ -44,6 +44,7 @@ from drkit.restore.nodes.restore_datastore import (
 )
 from drkit.restore.nodes.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.restore.nodes.stale_objects import CleanupRequest
+from tests.contract.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeClient
     from drkit.cluster.nodes.node import Node as Host
     from drkit.common.source_details import SourceDetails
-    from drkit.vault.vault import Vault
     from tests.contract.k3s.nodes import Node
 
 
@@ -94,18 +94,19 @@ class Login:
             node.close()
 
 
-class DirectoryVault:
-    """A minimal vault that stores each archive as a file."""
+class DirectoryVault(MemoryVault):
+    """A vault that keeps each source in a file, so that another process can read it."""
 
     def __init__(self, directory: Path) -> None:
+        super().__init__("cluster")
         self.directory = directory
 
     @contextmanager
-    def open(self, archive: str) -> Iterator[Any]:
-        with (self.directory / archive).open("rb") as file:
+    def open(self, name: str, path: str = "") -> Iterator[Any]:
+        with (self.directory / name / path).open("rb") as file:
             yield file
 
-    def store(self, source: Source) -> SourceEntry:
+    def store_source(self, source: Source) -> SourceEntry:
         """Store a source and return its descriptor entry."""
         archive = source.name.replace("/", "-")
         digest, size = hashlib.sha256(), 0
@@ -147,7 +148,7 @@ def back_up(
             DatastoreSource(hosts[: len(servers)], "suite", programs),
         ]
         for source in sources:
-            entries[source.name] = asdict(vault.store(source))
+            entries[source.name] = asdict(vault.store_source(source))
     finally:
         for host in hosts:
             host.close()
@@ -190,7 +191,7 @@ class SteppedRestore:
     @cached_property
     def archive(self) -> DatastoreArchive:
         """The datastore archive."""
-        return DatastoreArchive(cast("Vault", self._vault), self._entries["datastore"])
+        return DatastoreArchive(self._vault, self._entries["datastore"])
 
     @cached_property
     def replacements(self) -> dict[str, NewNode]:
