@@ -24,7 +24,6 @@ from drkit.common.errors import (
     SourceInterrupted,
     VaultConnectionLost,
     VaultFull,
-    VaultUnreachable,
 )
 from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
@@ -236,9 +235,7 @@ class VaultWriter:
     def _store_files_with_retry(self, files: Mapping[str, bytes]) -> StoredFiles:
         try:
             return self._store_files(files)
-        except VaultUnreachable as error:  # one lost connection must not cost many sources
-            if not error.transient:
-                raise
+        except VaultConnectionLost as error:  # one lost connection must not cost many sources
             self._reporter.note(f"{error.message}; retrying")
             return self._store_files(files)
 

@@ -203,8 +203,8 @@ class BorgVault:
         write_tar(tar, files)
         tar_import = prepared or self._start_import(name, tar, None)
         with self._writing(tar_import):
-            stdout = tar_import.finish(self.repository.lock_wait)
-        return self._parse_result(name, tar_import, stdout, started=False)
+            started, stdout = tar_import.finish(self.repository.lock_wait)
+        return self._parse_result(name, tar_import, stdout, started=started)
 
     @contextmanager
     def _writing(self, writer: ArchiveProcess) -> Iterator[None]:

@@ -97,14 +97,15 @@ class ArchiveImport(ArchiveProcess):
         super().__init__(borg, stderr, delay)
         self.tar = tar
 
-    def finish(self, lock_wait: float) -> bytes:
-        """Let Borg read the tar archive, and return Borg's output.
+    def finish(self, lock_wait: float) -> tuple[bool, bytes]:
+        """Let Borg read the tar archive. Return whether it started to, and its output.
 
         Raises:
             VaultConnectionLost: the transfer stalled.
         """
         self._release()
-        return self._await_result(lock_wait + STALL_SECONDS)
+        stdout = self._await_result(lock_wait + STALL_SECONDS)
+        return os.lseek(self.tar.fileno(), 0, os.SEEK_CUR) > 0, stdout  # Borg shares the file's position
 
     def close(self) -> None:
         super().close()

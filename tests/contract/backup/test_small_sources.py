@@ -163,19 +163,19 @@ def test_closing_does_not_wait_for_a_silent_prefetched_source() -> None:
     assert not lock.locked()
 
 
-@pytest.mark.parametrize("error", [VaultConnectionLost("lost the connection"), VaultUnreachable("connection reset")])
-def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults, error: DrkitError) -> None:
-    vaults["cluster"], sources = FailingVault(error), sources_of(20, 30)
+def test_lost_connection_is_retried_without_reading_the_sources_again(vaults: Vaults) -> None:
+    vaults["cluster"], sources = FailingVault(VaultConnectionLost("lost the connection")), sources_of(20, 30)
     point = back_up(vaults, sources)
     assert point.complete
     assert [source.reads for source in sources] == [1, 1]
     assert [len(read(vaults, entry)) for entry in point.sources] == [20, 30]
 
 
-def test_changed_host_key_is_not_retried(vaults: Vaults) -> None:
-    vaults["cluster"] = FailingVault(HostKeyError("the host key has changed"))
+@pytest.mark.parametrize("error", [HostKeyError("the host key has changed"), VaultUnreachable("refused the login")])
+def test_failed_login_is_not_retried(vaults: Vaults, error: DrkitError) -> None:
+    vaults["cluster"] = FailingVault(error)
     entries = back_up(vaults, sources_of(LARGE, 20)).sources
-    assert [entry.error for entry in entries] == ["", "the host key has changed"]
+    assert [entry.error for entry in entries] == ["", error.message]
 
 
 def test_small_sources_fail_if_their_archive_does(vaults: Vaults) -> None:

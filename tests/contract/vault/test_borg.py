@@ -15,21 +15,51 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.common.errors import VaultLocked, VerificationFailed, WrongKey
+from drkit.common.errors import VaultConnectionLost, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
 from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
 from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
-from tests.contract.conftest import PASSPHRASE, local_repository
+from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
 from tests.contract.streams import NAME, ContentStream, read, stream
+from tests.lab.tcp_proxy import cutting_proxy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.storage_box_server import BorgServer
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:
     with stream(content) as source_stream:
         vault.store(NAME, source_stream, file_name="database.dump")
+
+
+def _fill_files(vault: BorgVault, content: bytes) -> None:
+    vault.store_files(NAME, {"shop/database.dump": content})
+
+
+@pytest.mark.parametrize("store", [_fill, _fill_files], ids=["stream", "files"])
+def test_interrupted_transfer_is_distinguished_from_an_unreachable_vault(
+    shared_borg_server: BorgServer, tmp_path: Path, store: Callable[[BorgVault, bytes], None]
+) -> None:
+    direct = remote_repository(shared_borg_server, store.__name__)
+    BorgVault("databases", direct, PASSPHRASE).create()
+    with cutting_proxy(shared_borg_server.port) as proxy:
+        known_hosts = tmp_path / "known_hosts"
+        known_hosts.write_text(
+            f"[127.0.0.1]:{proxy.port} {(shared_borg_server.directory / 'host_key.pub').read_text()}"
+        )
+        url = shared_borg_server.url(store.__name__, port=proxy.port)
+        ssh = direct.ssh.model_copy(update={"known_hosts": known_hosts})
+        vault = BorgVault("databases", replace(direct, url=url, ssh=ssh), PASSPHRASE)
+        proxy.cut_after(1_000_000)
+        for expected in (VaultConnectionLost, VaultUnreachable):  # the proxy also drops every later connection
+            with pytest.raises(VaultUnreachable) as caught:
+                store(vault, os.urandom(4_000_000))
+            assert type(caught.value) is expected
+        proxy.heal()
+        assert vault.archives() == ()
 
 
 def test_wrong_passphrase_is_detected_by_every_operation(borg_vault: BorgVault) -> None:
