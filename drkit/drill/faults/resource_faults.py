@@ -91,14 +91,17 @@ if systemd-detect-virt --quiet --container; then
 fi
 [ "$(left)" -gt "$1" ] || echo "it already has only $(left) bytes free"
 """
-# tail buffers its input until a newline, which /dev/zero never produces. sleep keeps the pipe open.
+# Each dd fills one block and then waits to write it. With one for each core, a larger node takes no longer to fill.
+# If the kernel kills one of them, the unit ends, so that the revert reports it.
 _ALLOCATE_SCRIPT = """
 size=$(($(left) - $1))
 [ "$size" -gt 0 ] || { echo "no free memory to allocate" >&2; exit 1; }
 systemctl is-active --quiet "$2" && { echo "0"; exit 0; }
 systemd-run --unit "$2" --description "drkit drill: holds memory" --quiet --collect \
     --property=OOMScoreAdjust=1000 --property="RuntimeMaxSec=$3" --property=KillSignal=SIGKILL \
-    /bin/sh -c '{ head -c "$1" /dev/zero; exec sleep infinity; } | tail' sh "$size" || exit 1
+    /bin/sh -c 'for core in $(seq "$1"); do
+        { dd if=/dev/zero bs="$2" count=1 iflag=fullblock; kill 0; } &
+    done | sleep infinity' sh "$(nproc)" "$((size / $(nproc)))" || exit 1
 echo "$size"
 """
 _IS_ACTIVE = 'systemctl is-active --quiet "$1"'
@@ -147,7 +150,7 @@ class PressMemory(NodeFault):
     Options: ``leave_bytes``, the memory that remains for other processes.
     """
 
-    required_programs: ClassVar[tuple[str, ...]] = ("awk", "head", "tail", "sleep", "systemd-detect-virt")
+    required_programs: ClassVar[tuple[str, ...]] = ("awk", "dd", "nproc", "seq", "sleep", "systemd-detect-virt")
     reverted_message: ClassVar[str] = "the memory is free again"
 
     def __init__(self, injection: Injection, context: FaultContext, number: int) -> None:

@@ -146,14 +146,19 @@ class TestPressMemory(NodeFaultSuite):
     options: ClassVar[dict[str, Any]] = {"leave_bytes": 800 * 2**20}
     effect = "systemctl is-active --quiet 'drkit-drill-*-effect.service'"
 
+    @pytest.mark.parametrize(
+        "kill",
+        ["systemctl kill --signal=KILL 'drkit-drill-*-effect.service'", "pkill -KILL --newest --exact dd"],
+        ids=["unit", "one process, like the OOM killer"],
+    )
     def test_revert_detects_that_memory_pressure_ended_early(
-        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine
+        self, make_fault: FaultFactory, has_effect: EffectCheck, machine: Machine, kill: str
     ) -> None:
         fault = make_fault()
         fault.arm(LONG)
         fault.inject()
-        until(has_effect)
-        machine.sh("systemctl kill --signal=KILL 'drkit-drill-*-effect.service'")
+        until(fault.confirm)
+        machine.sh(kill)
         until(lambda: not has_effect())
         assert fault.revert() == NOTHING_TO_REVERT
         assert machine.list_leftovers() == ""
