@@ -58,9 +58,10 @@ disasters: setup ## destroy clusters and restore them in every mode, with interr
 	@tools/engine
 	@$(PYTEST) -m disaster $(PYTEST_ARGS)
 
+# One at a time: a second lab starves the probes, which makes drills invalid.
 drills: setup ## run every bundled drill scenario on the sample workload
 	@tools/engine
-	@$(PYTEST) --numprocesses=2 -m drill $(PYTEST_ARGS)
+	@$(PYTEST) --numprocesses=0 -m drill $(PYTEST_ARGS)
 
 lint: setup ## check style, formatting, layers and types
 	@$(PYTHON_ENV)/ruff check .

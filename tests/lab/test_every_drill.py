@@ -24,17 +24,17 @@ REFERENCE = ("--memory", "2", "--disk", "6")
 THREE_SERVERS = ("--servers", "3", "--agents", "1")
 THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}
 MAX_ATTEMPTS = 3
-"""A drill is invalid if the probes are starved of CPU, for example while another lab starts."""
+"""A drill is invalid if the probes are starved of CPU."""
 
 SCENARIOS = sorted(
     (path.stem for path in bundled_dir().glob("*.yaml")), key=lambda name: (name in THREE_SERVER_SCENARIOS, name)
 )
-"""Sorted by topology. Each scenario is its own xdist group, so it goes to the next free worker."""
+"""Sorted by topology, so that each lab is started once."""
 
 
 @pytest.fixture(scope="module")
 def make_lab(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
-    """Yield a factory for labs with the workload. Each test process has one lab at a time."""
+    """Yield a factory for labs with the workload. Only one lab runs at a time."""
     name = f"{lab_user.prefix}-drills"
     shapes: list[Sequence[str]] = []
 
@@ -49,7 +49,7 @@ def make_lab(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
     lab_user.run("down", name=name)
 
 
-@pytest.mark.parametrize("scenario", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in SCENARIOS])
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
     make_lab: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
 ) -> None:
