@@ -78,7 +78,7 @@ class Site:
             targets: the same mapping for the target ``spare``.
             vault: extra vault keys in YAML flow style, with a leading comma.
             copies: the names and URLs of additional vaults that receive every source.
-            more: extra top-level keys in YAML.
+            extra_yaml: extra top-level keys in YAML.
         """
         (self.path / "passphrase").write_text(PASSPHRASE + "\n")
         lines = ["cluster: {name: shop}", "vaults:"]

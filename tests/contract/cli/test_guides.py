@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import NOT_SAFE
+from drkit.postgres.pg_restore import pg_restore_command, restore_environment
 from drkit.postgres.programs import find_client
 from tests.lab.guide_reader import fill_in
 from tests.runbooks import document, guide
@@ -71,9 +72,9 @@ def test_dump_is_extracted_with_borg_alone(site: Site, database: Callable[..., s
 
     (dump,) = (site.path / "extracted").rglob("database.dump")
     copy = database()
-    subprocess.run(
-        [find_client("pg_restore", site.postgres.major), "-d", site.postgres.address(copy), dump], check=True
-    )
+    argv = pg_restore_command([find_client("pg_restore", site.postgres.major)], copy, [str(dump)])
+    with restore_environment(site.postgres.dsn(copy)) as (env, descriptors):
+        subprocess.run(argv, env=env, pass_fds=descriptors, check=True)
     with site.connect(copy) as connection:
         assert connection.execute("select count(*) from notes").fetchone() == (rows,)
 

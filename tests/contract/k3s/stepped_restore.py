@@ -5,9 +5,8 @@ A step can run in its own process (``python -m tests.contract.k3s.stepped_restor
 
 from __future__ import annotations
 
-import hashlib
 import json
-import os
+import pickle
 import subprocess
 import sys
 import time
@@ -45,6 +44,7 @@ from drkit.restore.nodes.restore_datastore import (
 from drkit.restore.nodes.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.restore.nodes.stale_objects import CleanupRequest
 from tests.contract.memory_vault import MemoryVault
+from tests.contract.streams import read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -94,48 +94,30 @@ class Login:
             node.close()
 
 
-class DirectoryVault(MemoryVault):
-    """A vault that keeps each source in a file, so that another process can read it."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__("cluster")
-        self.directory = directory
-
-    @contextmanager
-    def open(self, name: str, path: str = "") -> Iterator[Any]:
-        with (self.directory / name / path).open("rb") as file:
-            yield file
-
-    def store_source(self, source: Source) -> SourceEntry:
-        """Store a source and return its descriptor entry."""
-        archive = source.name.replace("/", "-")
-        digest, size = hashlib.sha256(), 0
-        with source.open() as stream, (self.directory / archive).open("wb") as file:
-            while block := os.read(stream.fileno(), 1 << 18):
-                file.write(block)
-                digest.update(block)
-                size += len(block)
-            stream.finish()
-            details = cast("SourceDetails", stream.details())
-        return SourceEntry(
-            name=source.name,
-            kind=source.kind,
-            vault="cluster",
-            status=OK,
-            archive=archive,
-            file=source.file_name,
-            size=size,
-            sha256=digest.hexdigest(),
-            ended=datetime.now(UTC).isoformat(),
-            details=details,
-        )
+def _store_source(vault: MemoryVault, source: Source) -> SourceEntry:
+    with source.open() as stream:
+        stored = vault.store(source.name.replace("/", "-"), stream, file_name=source.file_name)
+        details = cast("SourceDetails", stream.details())
+    return SourceEntry(
+        name=source.name,
+        kind=source.kind,
+        vault=vault.name,
+        status=OK,
+        archive=stored.archive.name,
+        file=source.file_name,
+        size=stored.size,
+        sha256=stored.sha256,
+        ended=datetime.now(UTC).isoformat(),
+        details=details,
+    )
 
 
 def back_up(
     directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node], programs: tuple[Path, ...] = ()
 ) -> None:
-    """Store every source that a restore needs in ``directory``."""
-    vault = DirectoryVault(directory)
+    """Store every source that a restore needs in ``directory``, where another process can read it."""
+    vault = MemoryVault("cluster")
+    vault.create()
     entries: dict[str, Any] = {}
     hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
     try:
@@ -148,11 +130,12 @@ def back_up(
             DatastoreSource(hosts[: len(servers)], "suite", programs),
         ]
         for source in sources:
-            entries[source.name] = asdict(vault.store_source(source))
+            entries[source.name] = asdict(_store_source(vault, source))
     finally:
         for host in hosts:
             host.close()
     (directory / "descriptor.json").write_text(json.dumps(entries))
+    (directory / "vault.pickle").write_bytes(pickle.dumps(vault))
 
 
 @dataclass(frozen=True)
@@ -180,12 +163,13 @@ class SteppedRestore:
     fresh_token: str = ""
 
     @cached_property
-    def _vault(self) -> DirectoryVault:
-        return DirectoryVault(Path(self.backup))
+    def _vault(self) -> MemoryVault:
+        vault: MemoryVault = pickle.loads(Path(self.backup, "vault.pickle").read_bytes())  # noqa: S301 - from back_up
+        return vault
 
     @cached_property
     def _entries(self) -> dict[str, SourceEntry]:
-        document = json.loads((self._vault.directory / "descriptor.json").read_text())
+        document = json.loads(Path(self.backup, "descriptor.json").read_text())
         return {name: SourceEntry(**entry) for name, entry in document.items()}
 
     @cached_property
@@ -204,7 +188,7 @@ class SteppedRestore:
     @cached_property
     def rebuild(self) -> RebuildSettings:
         """The values that all machines share."""
-        topology = json.loads((self._vault.directory / self._entries["topology"].archive).read_text())
+        topology = json.loads(read(self._vault, self._entries["topology"].archive))
         old_nodes = {}
         for name in self.machines:
             with self._vault.open(self._entries[f"server-files/{name}"].archive) as reader:
