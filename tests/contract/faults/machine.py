@@ -43,8 +43,9 @@ mkdir -p {SMALL_DISK}
 mount -t tmpfs -o size={SMALL_BYTES} none {SMALL_DISK}
 systemd-run --quiet --unit test-peer ip netns exec peer python3 -m http.server --bind {PEER} {PEER_PORT}
 """
+# After a restart, the API server reports the earlier status before containerd and the kubelet run again.
 _READY = """
-systemctl is-active --quiet k3s || exit 1
+systemctl is-active --quiet k3s && pgrep --exact containerd && pgrep --exact kubelet || exit 1
 ready=$(k3s kubectl get nodes --output='jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}')
 running=$(k3s kubectl get pods -A --field-selector=spec.nodeName=server-1,status.phase=Running -o name | wc -l)
 [ "$ready" = True ] && [ "$running" -ge 2 ]
