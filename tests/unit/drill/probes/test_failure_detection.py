@@ -92,8 +92,9 @@ def test_writes_missing_on_promoted_replica_are_reported_as_lost(
             on_replica.execute("alter system set primary_conninfo = ''")
             on_replica.execute("select pg_reload_conf()")
             until(lambda: not on_replica.execute("select from pg_stat_wal_receiver").fetchall())
-            count_at_disconnect = len(acknowledged_rows(path))
-            until(lambda: len(acknowledged_rows(path)) > count_at_disconnect + 10)
+            # From the primary, because a write may reach the replica before the prober records it.
+            at_disconnect = {number for (number,) in on_primary.execute(query)}
+            until(lambda: len(acknowledged_rows(path) - at_disconnect) > 10)
             drill.record_revert()
         on_replica.execute("select pg_promote()")
         replicated = {number for (number,) in on_replica.execute(query)}
