@@ -7,6 +7,7 @@ import io
 import os
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
@@ -123,20 +124,21 @@ class MemoryVault:
         return self._entries
 
 
-def store_source(vault: MemoryVault, source: Source) -> SourceEntry:
+def store_source(vault: MemoryVault, source: Source, *, archive: str = "archive") -> SourceEntry:
     """Store a source and return its descriptor entry."""
     vault.create()
     with source.open() as stream:
-        result = vault.store("archive", stream, file_name=source.file_name)
+        result = vault.store(archive, stream, file_name=source.file_name)
         details = cast("SourceDetails", stream.details())
     return SourceEntry(
         name=source.name,
         kind=source.kind,
         vault="cluster",
         status=OK,
-        archive="archive",
+        archive=archive,
         file=source.file_name,
         size=result.size,
         sha256=result.sha256,
+        ended=datetime.now(UTC).isoformat(),
         details=details,
     )

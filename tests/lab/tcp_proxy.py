@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 
 _BLOCK = 65536
@@ -29,6 +30,12 @@ class CuttingProxy:
         self._counts_upstream = True
         self.cuts = 0
         threading.Thread(target=self._accept, daemon=True).start()
+
+    def write_known_hosts(self, original: Path, directory: Path) -> Path:
+        """Copy the target's known_hosts file into ``directory``, with the proxy's port, and return the copy."""
+        copy = directory / "known_hosts_of_proxy"
+        copy.write_text(original.read_text().replace(f"]:{self.target} ", f"]:{self.port} "))
+        return copy
 
     def cut_after(self, limit: int, *, downstream: bool = False) -> None:
         """Drop connections after ``limit`` more bytes upstream, or downstream if requested."""

@@ -131,9 +131,7 @@ def test_lost_connection_seals_nothing_and_the_next_backup_succeeds(
 ) -> None:
     bulky = database(LARGE_TABLE_SQL)
     with cutting_proxy(borg_server.port) as proxy:
-        known_hosts = site.path / "hosts"
-        key = (borg_server.directory / "host_key.pub").read_text().split()
-        known_hosts.write_text(f"[127.0.0.1]:{proxy.port} {key[0]} {key[1]}\n")
+        known_hosts = proxy.write_known_hosts(borg_server.known_hosts, site.path)
         site.write(
             {"bulky": bulky}, url=borg_server.url("db", port=proxy.port), vault=ssh_options(borg_server, known_hosts)
         )
@@ -156,9 +154,7 @@ def test_restore_retries_after_a_lost_connection(
 ) -> None:
     restored = absent_database()
     with cutting_proxy(borg_server.port) as proxy:
-        known_hosts = site.path / "hosts"
-        key = (borg_server.directory / "host_key.pub").read_text().split()
-        known_hosts.write_text(f"[127.0.0.1]:{proxy.port} {key[0]} {key[1]}\n")
+        known_hosts = proxy.write_known_hosts(borg_server.known_hosts, site.path)
         vault = ssh_options(borg_server, known_hosts)
         site.write(
             {"b": database(LARGE_TABLE_SQL)},

@@ -12,7 +12,7 @@ import sys
 import time
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -24,7 +24,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import K3sInstallation, SshConfig
-from drkit.points.descriptor import OK, SourceEntry
+from drkit.points.descriptor import SourceEntry
 from drkit.restore.nodes import cluster_api, install_k3s
 from drkit.restore.nodes.node_replacement import (
     SKIP_FILE_CONTENT,
@@ -43,7 +43,7 @@ from drkit.restore.nodes.restore_datastore import (
 )
 from drkit.restore.nodes.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.restore.nodes.stale_objects import CleanupRequest
-from tests.contract.memory_vault import MemoryVault
+from tests.contract.memory_vault import MemoryVault, store_source
 from tests.contract.streams import read
 
 if TYPE_CHECKING:
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from drkit.backup.sources.source import Source
     from drkit.cluster.kube.api import KubeClient
     from drkit.cluster.nodes.node import Node as Host
-    from drkit.common.source_details import SourceDetails
     from tests.contract.k3s.nodes import Node
 
 
@@ -94,30 +93,11 @@ class Login:
             node.close()
 
 
-def _store_source(vault: MemoryVault, source: Source) -> SourceEntry:
-    with source.open() as stream:
-        stored = vault.store(source.name.replace("/", "-"), stream, file_name=source.file_name)
-        details = cast("SourceDetails", stream.details())
-    return SourceEntry(
-        name=source.name,
-        kind=source.kind,
-        vault=vault.name,
-        status=OK,
-        archive=stored.archive.name,
-        file=source.file_name,
-        size=stored.size,
-        sha256=stored.sha256,
-        ended=datetime.now(UTC).isoformat(),
-        details=details,
-    )
-
-
 def back_up(
     directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node], programs: tuple[Path, ...] = ()
 ) -> None:
     """Store every source that a restore needs in ``directory``, where another process can read it."""
     vault = MemoryVault("cluster")
-    vault.create()
     entries: dict[str, Any] = {}
     hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
     try:
@@ -130,7 +110,7 @@ def back_up(
             DatastoreSource(hosts[: len(servers)], "suite", programs),
         ]
         for source in sources:
-            entries[source.name] = asdict(_store_source(vault, source))
+            entries[source.name] = asdict(store_source(vault, source, archive=source.name.replace("/", "-")))
     finally:
         for host in hosts:
             host.close()

@@ -46,10 +46,7 @@ def test_interrupted_transfer_is_distinguished_from_an_unreachable_vault(
     direct = remote_repository(shared_borg_server, store.__name__)
     BorgVault("databases", direct, PASSPHRASE).create()
     with cutting_proxy(shared_borg_server.port) as proxy:
-        known_hosts = tmp_path / "known_hosts"
-        known_hosts.write_text(
-            f"[127.0.0.1]:{proxy.port} {(shared_borg_server.directory / 'host_key.pub').read_text()}"
-        )
+        known_hosts = proxy.write_known_hosts(shared_borg_server.known_hosts, tmp_path)
         url = shared_borg_server.url(store.__name__, port=proxy.port)
         ssh = direct.ssh.model_copy(update={"known_hosts": known_hosts})
         vault = BorgVault("databases", replace(direct, url=url, ssh=ssh), PASSPHRASE)
