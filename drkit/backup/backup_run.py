@@ -149,7 +149,7 @@ class BackupRun:
                 self._remove_own_archives()
                 self._remove_markers(ready, point)
                 raise Interrupted("interrupted; the archives of this run were removed") from None
-            self._remove_markers((name for name in ready if not self._writers[name].full), point)
+            self._remove_markers((name for name in ready if not self._writers[name].vault_is_full), point)
             self._record_archives()
             return outcome
 
@@ -330,7 +330,7 @@ class BackupRun:
     def _fail_if_vault_full(self, entry: SourceEntry) -> SourceEntry:
         """Mark an entry as failed if its vault filled up: it is never sealed, and the next run removes it."""
         writer = self._writers.get(entry.vault)
-        if entry.stored and writer is not None and writer.full and writer.vault_error is not None:
+        if entry.stored and writer is not None and writer.vault_is_full and writer.vault_error is not None:
             return replace(entry, status=FAILED, error=writer.vault_error.message)
         return entry
 

@@ -152,18 +152,18 @@ class SourceOpener:
                 waiting_since=self._clock.monotonic(),
             )
 
-    def _read_head(self, descriptor: int) -> bytes:
+    def _read_head(self, fd: int) -> bytes:
         """Read to the end of the stream, or until it has yielded more than a small source can have."""
         head, last_data_at = io.BytesIO(), time.monotonic()
         poll = select.poll()
-        poll.register(descriptor, select.POLLIN)
+        poll.register(fd, select.POLLIN)
         while head.tell() <= SMALL_SOURCE_BYTES:
             if process.is_stopping():
                 raise KeyboardInterrupt
             if self._closed.is_set():
                 raise SourceFailed("the source is no longer needed")
             if poll.poll(_POLL_MILLISECONDS):
-                if not (block := os.read(descriptor, _BLOCK_BYTES)):
+                if not (block := os.read(fd, _BLOCK_BYTES)):
                     break
                 head.write(block)
                 last_data_at = time.monotonic()

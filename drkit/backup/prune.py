@@ -121,8 +121,8 @@ class PruneRun:
         with ExitStack() as stack:
             if apply:
                 self._lock(stack, "drkit prune")
-            states, catalog = self._inspect(set(accepted) - {WAL} if self._config.continuous else accepted)
-            expired_wal = self._expired_wal(accepted, record=apply)
+            states, catalog = self._inspect(set(accepted) - {WAL} if self._config.wal_databases else accepted)
+            expired_wal = self._expired_wal(accepted, apply=apply)
             results = []
             unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
@@ -147,13 +147,13 @@ class PruneRun:
                 replace(result, removed=[*result.removed, *expired_wal.get(result.vault, ())]) for result in results
             ]
 
-    def _expired_wal(self, accepted: Collection[str], *, record: bool) -> dict[str, list[str]]:
-        if not self._config.continuous:
+    def _expired_wal(self, accepted: Collection[str], *, apply: bool) -> dict[str, list[str]]:
+        if not self._config.wal_databases:
             return {}
         from drkit.backup.wal_maintenance import plan_pruning  # noqa: PLC0415 - slow import
 
         archive = WalArchive(self._config, self._vaults, self._reporter)
-        return plan_pruning(archive, self._clock.now(), accepted, record=record)
+        return plan_pruning(archive, self._clock.now(), accepted, update_state=apply)
 
     def drop(self, point_id: str) -> None:
         """Remove one point from all vaults, whether or not retention keeps it.
@@ -165,7 +165,7 @@ class PruneRun:
         with ExitStack() as stack:
             self._lock(stack, "drkit points drop")
             states, catalog = self._inspect(())
-            self._expired_wal((), record=False)  # compacting would also make the loss of a base backup final
+            self._expired_wal((), apply=False)  # compacting would also make the loss of a base backup final
             point = catalog.find(point_id)
             if point.id in self._points_in_use(self._clock.now() - RESUME_PERIOD):
                 raise PreflightFailed(

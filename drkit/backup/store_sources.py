@@ -83,13 +83,13 @@ class VaultWriter:
         self._shared_number = 1
 
     @property
-    def full(self) -> bool:
+    def vault_is_full(self) -> bool:
         return isinstance(self.vault_error, VaultFull)
 
     @property
     def unusable(self) -> bool:
         """Whether the vault itself failed before it had stored anything."""
-        return self.vault_error is not None and not self.full and not self.archives
+        return self.vault_error is not None and not self.vault_is_full and not self.archives
 
     def prepare_first(self) -> None:
         """Start preparing the first source's archive, assuming that it is large unless it was small last time."""

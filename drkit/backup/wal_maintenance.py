@@ -43,7 +43,7 @@ def streams_with_source(listing: WalListing, source: str) -> list[str]:
 
 def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
     """Return the status of each source with ``continuous: true``."""
-    sources = [source for entry in archive.config.continuous for source in source_names(entry)]
+    sources = [source for entry in archive.config.wal_databases for source in source_names(entry)]
     if not sources:
         return ()
     try:
@@ -70,13 +70,13 @@ def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousSta
 
 
 def plan_pruning(
-    archive: WalArchive, now: datetime, accepted: Collection[str], *, record: bool
+    archive: WalArchive, now: datetime, accepted: Collection[str], *, update_state: bool
 ) -> dict[str, list[str]]:
     """Return the expired archives by vault, in the order in which to delete them.
 
     Args:
         accepted: the values of ``--accept-missing``.
-        record: whether to record on this machine what was found and accepted.
+        update_state: record the recovery periods and the accepted losses in the state directory.
 
     Raises:
         VerificationFailed: archives are missing or forged, and ``wal`` is not in ``accepted``.
@@ -91,9 +91,9 @@ def plan_pruning(
     expired = []
     for records in listing.streams.values():
         expired += wal_archive.expired_records(records, archive.days, now)
-        if record:
+        if update_state:
             archive.record_windows(wal_archive.recovery_windows(records))
-    if record and damage:
+    if update_state and damage:
         archive.accept(damage)
     # Incremental backups first, then full ones, then their WAL: an interruption leaves no record without its data.
     expired.sort(key=lambda item: (item.base is None, not (item.base and item.base.parent)))

@@ -91,7 +91,7 @@ class WalStream:
 def configured_streams(config: Config) -> list[WalStream]:
     """Return one stream for each server with ``continuous: true``."""
     servers: dict[object, list[Database]] = {}
-    for entry in config.continuous:
+    for entry in config.wal_databases:
         if isinstance(entry, CnpgDatabase):
             servers[entry.cnpg] = [entry]
         else:

@@ -135,7 +135,7 @@ def _reopen(config: Config, *, as_json: bool) -> None:
 
 def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, Any]]:
     """Store the WAL of each continuously archived server, and a base backup if one is due."""
-    if not config.continuous:
+    if not config.wal_databases:
         return {}
     from drkit.backup.wal_archiver import back_up_stream
     from drkit.backup.wal_streams import configured_streams

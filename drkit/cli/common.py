@@ -101,7 +101,7 @@ class CommandSetup:
 
     def continuous_status(self) -> tuple[ContinuousStatus, ...]:
         """Return the recovery periods and the lag of each source with ``continuous: true``."""
-        if not self.config.continuous:
+        if not self.config.wal_databases:
             return ()
         from drkit.backup.wal_maintenance import continuous_status
         from drkit.common.clock import SystemClock

@@ -197,7 +197,7 @@ class RestoreCommand:
         self._check_options(request)
         run, interrupted = self._interrupted_run(request) if resume else (None, None)
         planner = self.create_planner(request)
-        if self._setup.config.continuous and not resume:
+        if self._setup.config.wal_databases and not resume:
             # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
             with suppress(NoSuchPoint):
                 self._confirmed_plan(request, planner, None)

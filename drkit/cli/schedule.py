@@ -211,7 +211,7 @@ def archive(
     from drkit.points.wal_archive import WalArchive
 
     setup = set_up(config_file)
-    if not setup.config.continuous:
+    if not setup.config.wal_databases:
         raise ConfigurationError(f"{setup.file}: no database is archived", "add continuous: true under databases")
     if not check:
         with reporter() as progress:
@@ -248,7 +248,7 @@ def _load_schedule(config_file: Path | None) -> _LoadedSchedule:
         scheduled,
         _create_job_context(config, file),
         config.unscheduled_vaults,
-        file if config.continuous else None,
+        file if config.wal_databases else None,
     )
 
 

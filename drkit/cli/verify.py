@@ -97,7 +97,7 @@ def verify(
             for warning in selected.warnings:
                 progress.warn(warning)
             verification.verify_by_restore(selected, _connect(api))
-        if setup.config.continuous and not (point or from_vault):
+        if setup.config.wal_databases and not (point or from_vault):
             verification.verify_wal(catalog, deep=deep)
         covered = {} if point else verification.read_due(catalog)
     now = format_timestamp(SystemClock().now())

@@ -42,10 +42,10 @@ class SeccompFilter:
 
     def export(self) -> int:
         """Return an inheritable file descriptor with the compiled filter."""
-        descriptor = os.memfd_create("seccomp", 0)
-        _check_seccomp(self._library.seccomp_export_bpf(self._context, descriptor))
-        os.lseek(descriptor, 0, os.SEEK_SET)
-        return descriptor
+        fd = os.memfd_create("seccomp", 0)
+        _check_seccomp(self._library.seccomp_export_bpf(self._context, fd))
+        os.lseek(fd, 0, os.SEEK_SET)
+        return fd
 
 
 def _check_seccomp(result: int) -> None:

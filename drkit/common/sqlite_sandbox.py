@@ -1,6 +1,6 @@
 """Read an untrusted SQLite database in a child process that can do nothing else.
 
-The child opens the file, then gives up all system calls except those for memory and its open descriptors. That needs
+The child opens the file, then gives up all system calls except those for memory and its open files. That needs
 neither namespaces nor Landlock, so it also works in a restricted pod. Its answer is untrusted too.
 """
 

@@ -53,12 +53,12 @@ class ProcessOutput(Protocol):
 class PipeReader:
     """A reader for a program's output."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
 
     def read(self, size: int) -> bytes:
         """Return up to ``size`` bytes, or no bytes at the end."""
-        return os.read(self._descriptor, min(size, _BLOCK))
+        return os.read(self._fd, min(size, _BLOCK))
 
 
 class ReadAhead:
@@ -68,20 +68,20 @@ class ReadAhead:
     consumer would take turns instead of working at the same time.
     """
 
-    def __init__(self, descriptor: int) -> None:
-        widen_pipe(descriptor)
+    def __init__(self, fd: int) -> None:
+        widen_pipe(fd)
         self._blocks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._free_slots = threading.Semaphore(_READ_AHEAD_BLOCKS)
         self._closed = False
         self._block, self._offset = b"", 0
-        threading.Thread(target=self._fill, args=[os.dup(descriptor)], name="read ahead", daemon=True).start()
+        threading.Thread(target=self._fill, args=[os.dup(fd)], name="read ahead", daemon=True).start()
 
-    def _fill(self, descriptor: int) -> None:
+    def _fill(self, fd: int) -> None:
         try:
-            while self._free_slots.acquire() and not self._closed and (block := os.read(descriptor, _BLOCK)):
+            while self._free_slots.acquire() and not self._closed and (block := os.read(fd, _BLOCK)):
                 self._blocks.put(block)
         finally:
-            os.close(descriptor)
+            os.close(fd)
             self._blocks.put(b"")
 
     def read(self, size: int, *, timeout: float) -> bytes:
@@ -212,16 +212,16 @@ class TeeReader:
         return block
 
 
-def widen_pipe(descriptor: int) -> None:
+def widen_pipe(fd: int) -> None:
     """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
     with suppress(AttributeError, OSError):
-        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
 
-def write_all(descriptor: int, block: memoryview) -> None:
+def write_all(fd: int, block: memoryview) -> None:
     """Write the entire block, continuing after short writes."""
     while block:
-        block = block[os.write(descriptor, block) :]
+        block = block[os.write(fd, block) :]
 
 
 class MemoryStream:
@@ -230,18 +230,18 @@ class MemoryStream:
     def __init__(self, content: bytes, details: dict[str, Any] | None = None) -> None:
         self._details = details or {}
         self._content = content
-        self._descriptor = os.memfd_create("drkit")
-        write_all(self._descriptor, memoryview(content))
-        os.lseek(self._descriptor, 0, os.SEEK_SET)
+        self._fd = os.memfd_create("drkit")
+        write_all(self._fd, memoryview(content))
+        os.lseek(self._fd, 0, os.SEEK_SET)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self._descriptor)
+        os.close(self._fd)
 
     def fileno(self) -> int:
-        return self._descriptor
+        return self._fd
 
     def finish(self) -> None:
         """Check that the content was read to its end and is unchanged.
@@ -249,8 +249,8 @@ class MemoryStream:
         Raises:
             SourceFailed: other code in this process used the file descriptor by mistake.
         """
-        position = os.lseek(self._descriptor, 0, os.SEEK_CUR)
-        if position != len(self._content) or os.pread(self._descriptor, position + 1, 0) != self._content:
+        position = os.lseek(self._fd, 0, os.SEEK_CUR)
+        if position != len(self._content) or os.pread(self._fd, position + 1, 0) != self._content:
             raise SourceFailed("the data to store has changed in memory", "try again, and report this bug")
 
     def details(self) -> dict[str, Any]:

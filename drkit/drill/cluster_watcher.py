@@ -440,12 +440,12 @@ class _WaitEventSampler:
                     self._writer.report_error(f"the wait events of {self._server.address}", str(error))
             self._stop.wait(_SAMPLER_RETRY_SECONDS)
 
-    def _lines(self, descriptor: int) -> Iterator[bytes]:
+    def _lines(self, fd: int) -> Iterator[bytes]:
         poller, rest, last_data = select.poll(), b"", time.monotonic()
-        poller.register(descriptor, select.POLLIN)
+        poller.register(fd, select.POLLIN)
         while not self._stop.is_set() and time.monotonic() - last_data < _SAMPLER_SILENCE_SECONDS:
             if poller.poll(_SAMPLER_POLL_SECONDS * 1000):
-                block, last_data = os.read(descriptor, _MAX_SAMPLE_BYTES), time.monotonic()
+                block, last_data = os.read(fd, _MAX_SAMPLE_BYTES), time.monotonic()
                 if not block or len(rest) > _MAX_SAMPLE_BYTES:
                     return
                 *lines, rest = (rest + block).split(b"\n")

@@ -354,11 +354,11 @@ def inotify_in_use() -> int:
 def _count_inotify(proc_directory: Path) -> int:
     with suppress(OSError):
         if proc_directory.stat().st_uid == 0:
-            return sum(_is_inotify(descriptor) for descriptor in (proc_directory / "fd").iterdir())
+            return sum(_is_inotify(link) for link in (proc_directory / "fd").iterdir())
     return 0
 
 
-def _is_inotify(descriptor: Path) -> bool:
+def _is_inotify(link: Path) -> bool:
     with suppress(OSError):
-        return str(descriptor.readlink()) == "anon_inode:inotify"
+        return str(link.readlink()) == "anon_inode:inotify"
     return False

@@ -222,8 +222,8 @@ class NetworkDatabase:
         return False
 
     def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
-        with libpq_environment(self.dsn) as (env, descriptors):
-            return process.spawn(argv, env=env, pass_fds=descriptors, large_buffers=True)
+        with libpq_environment(self.dsn) as (env, fds):
+            return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
 
     def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
         """Write a parallel directory dump to disk, then stream it as a tar."""

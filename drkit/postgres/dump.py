@@ -1,7 +1,7 @@
 """Stream a database with pg_dump, and take its fingerprint from that stream.
 
-The catalog, read in the dump's snapshot, is an independent list of the tables and sequences that the stream must
-contain.
+The system catalog, read in the dump's snapshot, is an independent list of the tables and sequences that the stream
+must contain.
 """
 
 from __future__ import annotations

@@ -96,9 +96,9 @@ def pg_restore_command(program: Sequence[str], database: str, extra: Sequence[st
 @contextmanager
 def restore_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
     """Yield the environment and file descriptors for pg_restore, including ``SESSION_OPTIONS``."""
-    with libpq_environment(dsn) as (env, descriptors):
+    with libpq_environment(dsn) as (env, fds):
         options = f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()
-        yield {**env, **MESSAGE_ENVIRONMENT, "PGOPTIONS": options}, descriptors
+        yield {**env, **MESSAGE_ENVIRONMENT, "PGOPTIONS": options}, fds
 
 
 @dataclass(frozen=True)
@@ -111,20 +111,20 @@ class LocalPgRestore:
     def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:  # noqa: ARG002 - reads until EOF
         argv = pg_restore_command(self.program, self.dsn.database, options)
         with ExitStack() as stack:
-            env, descriptors = stack.enter_context(restore_environment(self.dsn))
+            env, fds = stack.enter_context(restore_environment(self.dsn))
             if as_file:
                 file = stack.enter_context(new_memory_file())
                 file.writelines(blocks)
                 file.flush()
                 argv.append(f"/proc/self/fd/{file.fileno()}")
-                blocks, descriptors = (), (*descriptors, file.fileno())
+                blocks, fds = (), (*fds, file.fileno())
             pool = stack.enter_context(ThreadPoolExecutor(1))
             child = process.spawn(
                 argv,
                 env=env,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
-                pass_fds=descriptors,
+                pass_fds=fds,
                 large_buffers=True,
             )
             stack.callback(process.stop, child)
@@ -141,9 +141,9 @@ class LocalPgRestore:
             return child.wait(), indent_imitations(stderr)
 
 
-def _read_errors(descriptor: int, terminate: Callable[[], None]) -> bytes:
+def _read_errors(fd: int, terminate: Callable[[], None]) -> bytes:
     output = bytearray()
-    with os.fdopen(descriptor, "rb") as pipe:
+    with os.fdopen(fd, "rb") as pipe:
         while block := pipe.read1():
             output += block
             if len(output) > sql_session.MAX_OUTPUT_BYTES:

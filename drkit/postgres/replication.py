@@ -286,9 +286,9 @@ class WalPrimary:
     def start(self, session: Connection, program: str, *arguments: str) -> subprocess.Popen[bytes]:
         """Start ``pg_receivewal`` or ``pg_basebackup`` against the session's server."""
         path = programs.find_client(program, session.info.server_version // 10000, self.bin_dirs)
-        with libpq_environment(self._dsn_of_session(session)) as (env, descriptors):
+        with libpq_environment(self._dsn_of_session(session)) as (env, fds):
             argv = [path, "--no-password", "--dbname=keepalives_idle=10 keepalives_interval=5", *arguments]
-            return process.spawn(argv, env=env, pass_fds=descriptors)
+            return process.spawn(argv, env=env, pass_fds=fds)
 
     def _dsn_of_session(self, session: Connection) -> Dsn:
         info = session.info

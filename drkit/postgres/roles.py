@@ -56,12 +56,12 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         "--encoding=SQL_ASCII",
         f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
-    with libpq_environment(dsn) as (env, descriptors):
-        result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=descriptors)
+    with libpq_environment(dsn) as (env, fds):
+        result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
         if result.status == 0:
             return Globals(result.stdout, passwords=True)
         # Only a superuser may read pg_authid, but pg_roles is public.
-        fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=descriptors)
+        fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
     if fallback.status != 0:
         raise SourceFailed(
             f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n{process.tail(fallback.stderr)}"

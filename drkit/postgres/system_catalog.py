@@ -1,4 +1,4 @@
-"""Read a database's catalog, and restore the database-level properties that pg_dump omits."""
+"""Read a database's system catalog, and restore the database-level properties that pg_dump omits."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ def fence_title(request: RestoreRequest) -> str:
 
 
 def takeover_consequence(request: RestoreRequest, health_urls: Sequence[str]) -> str:
-    """Return what the user must confirm by typing the cluster's name; empty if there is nothing.
+    """Probe the health URLs, and return what the user must confirm by typing the cluster's name, if anything.
 
     Raises:
         TargetNotEmpty: ``--replace`` alone would power off a cluster that serves its users.

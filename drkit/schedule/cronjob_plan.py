@@ -159,7 +159,7 @@ def unsupported_jobs(config: Config) -> dict[str, str]:
 
 def _check_supported(config: Config) -> None:
     """Raise ``ConfigurationError`` for settings that cannot work, or are unsafe, in a pod."""
-    if config.continuous:
+    if config.wal_databases:
         raise ConfigurationError(
             "continuous: true needs a process that runs all the time, which a CronJob is not",
             "use drkit schedule run on a host outside the cluster",

@@ -140,7 +140,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
 
 def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     schedule = config.schedule
-    if config.continuous:
+    if config.wal_databases:
         # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
         arguments = ("schedule", "archive", "--check", *_common_options(file))
         times = CronSchedule("*/10 * * * *", schedule.time_zone)

@@ -366,10 +366,10 @@ class BorgVault:
         with self._environment() as (env, secret):
             return self._run(arguments, env, [secret], deadline)
 
-    def _run(self, arguments: Sequence[str], env: dict[str, str], descriptors: Sequence[int], deadline: float) -> bytes:
+    def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
-            result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=descriptors)
+            result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not borg_command.succeeded(result.status):

@@ -23,27 +23,27 @@ PIPE_BYTES = 1024 * 1024
 """The largest pipe buffer that Linux gives an unprivileged process (pipe(7))."""
 
 
-def widen_pipe(descriptor: int) -> None:
+def widen_pipe(fd: int) -> None:
     """Enlarge a pipe's buffer to reduce context switches. Do nothing if that is not possible."""
     try:
-        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except (AttributeError, OSError):
         return
 
 
-def write_all(descriptor: int, block: memoryview) -> None:
+def write_all(fd: int, block: memoryview) -> None:
     """Write the entire block, continuing after short writes."""
     while block:
-        block = block[os.write(descriptor, block) :]
+        block = block[os.write(fd, block) :]
 
 
 def main() -> int:
     """Copy the stream and wait for confirmation. Only exit status 0 commits the archive."""
     control = socket.socket(fileno=0)
-    _, descriptors, _, _ = socket.recv_fds(control, 16, 2)
-    if not descriptors:
+    _, fds, _, _ = socket.recv_fds(control, 16, 2)
+    if not fds:
         return 1
-    head, rest = descriptors
+    head, rest = fds
     widen_pipe(rest)
     widen_pipe(1)
     digest = hashlib.sha256()

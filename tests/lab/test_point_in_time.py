@@ -191,9 +191,9 @@ def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: py
             times.append(shop.write(note, switch=note == "b"))
             until(running.store_batch)
     assert len(shop.records()) < before + 5
-    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], (), record=True).values())
+    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], (), update_state=True).values())
     later = times[-1] + timedelta(days=400)
-    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, (), record=True).items():
+    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, (), update_state=True).items():
         shop.archive.vaults[vault].delete(names)
     assert old != new
     assert [record for record in shop.records() if record.base] == [new]
@@ -212,7 +212,7 @@ def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
     window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
     vault.delete([last.name])
     with pytest.raises(VerificationFailed, match="missing"):
-        wal_maintenance.plan_pruning(shop.archive, now, (), record=True)
+        wal_maintenance.plan_pruning(shop.archive, now, (), update_state=True)
     with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
         pass  # PostgreSQL itself promotes without an error
     comments = {

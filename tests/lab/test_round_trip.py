@@ -291,9 +291,9 @@ def test_schema_privileges_and_rows_are_restored_in_parallel_and_in_place(
 
 
 def _definitions(site: Site, database: str) -> str:
-    with libpq_environment(site.postgres.dsn(database)) as (env, descriptors):
+    with libpq_environment(site.postgres.dsn(database)) as (env, fds):
         argv = [str(site.postgres.bin_dir / "pg_dump"), "--schema-only", f"--dbname={database}"]
-        dumped = subprocess.run(argv, env=env, pass_fds=descriptors, capture_output=True, text=True, check=True).stdout
+        dumped = subprocess.run(argv, env=env, pass_fds=fds, capture_output=True, text=True, check=True).stdout
     return "\n".join(line for line in dumped.splitlines() if "restrict" not in line)
 
 

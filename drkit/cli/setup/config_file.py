@@ -416,12 +416,12 @@ def make_passphrase(path: Path) -> bool:
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         return False
     except OSError as error:
         raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
+    with os.fdopen(fd, "w", encoding="ascii") as file:
         file.write(secrets.token_urlsafe(_RANDOM_BYTES) + "\n")
         file.flush()
         os.fsync(file.fileno())

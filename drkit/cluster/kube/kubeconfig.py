@@ -401,13 +401,13 @@ class CredentialProvider:
 
 def _load_key_pair(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
     """Load the pair through an in-memory file, because OpenSSL reads keys only from files."""
-    descriptor = os.memfd_create("client-certificate")
+    fd = os.memfd_create("client-certificate")
     try:
-        write_all(descriptor, memoryview(certificate.rstrip() + b"\n" + key))
+        write_all(fd, memoryview(certificate.rstrip() + b"\n" + key))
         # The empty password turns a terminal prompt for an encrypted key into an error.
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=lambda: b"")
+        context.load_cert_chain(f"/proc/self/fd/{fd}", password=lambda: b"")
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
 def _run_plugin(plugin: ExecPlugin) -> _CachedCredentials:

@@ -59,7 +59,7 @@ class SharedSocket:
         shutdown_socket(self._socket)
 
     def release(self) -> None:
-        """Close the descriptor. No thread may be reading from it."""
+        """Close the file descriptor. No thread may be reading from it."""
         with self._lock:
             self._socket.close()
 

@@ -264,12 +264,12 @@ class WatchedProcess:
     def feed(self, data: bytes) -> None:
         """Write to stdin in the background."""
         # Duplicated because close() may run during the write.
-        descriptor = os.dup(self._stdin.fileno())
+        fd = os.dup(self._stdin.fileno())
 
         def write() -> None:
             with suppress(BrokenPipeError):  # the program need not read all of its input
-                write_all(descriptor, memoryview(data))
-            os.close(descriptor)
+                write_all(fd, memoryview(data))
+            os.close(fd)
 
         threading.Thread(target=write, name=f"feed {self._program}", daemon=True).start()
 

@@ -102,7 +102,7 @@ class SshNode(WatchedNode):
 
 
 class _RemoteCommand:
-    """A ``WatcherChild`` whose pipes are copied from and to an SSH channel, which has no readable descriptor.
+    """A ``WatcherChild`` whose pipes are copied from and to an SSH channel, which has no file descriptor.
 
     The session opens in a thread, so that the caller's deadline also holds if the node has just lost power.
     """
@@ -220,7 +220,7 @@ def forward_port(connection: SshConnection, target: tuple[str, int], *, private:
 
 def _relay(client: socket.socket, channel: Channel) -> None:
     downstream = threading.Thread(target=_copy, args=(channel, client), name="relay", daemon=True)
-    # No client of drkit half-closes. Waiting for a frozen target would cost a descriptor per abandoned probe request.
+    # No client of drkit half-closes. Waiting for a frozen target would cost a socket per abandoned probe request.
     with closing(channel):
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         downstream.start()

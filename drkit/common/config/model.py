@@ -96,13 +96,13 @@ class Config(Model):
         return {name: vault.keep for name, vault in self.vaults.items()}
 
     @property
-    def continuous(self) -> list[Database]:
-        """The entries of ``databases`` whose WAL is archived."""
+    def wal_databases(self) -> list[Database]:
+        """The entries of ``databases`` whose WAL is archived: those with ``continuous: true``."""
         return [entry for entry in self.databases if entry.continuous]
 
     def with_wal_vault(self) -> Self:
         """Add the vault ``wal`` if it is needed and not configured: ``./k3s-wal`` next to the dumps' ``./k3s-db``."""
-        parent = self.continuous[0].vaults[0] if self.continuous else ""
+        parent = self.wal_databases[0].vaults[0] if self.wal_databases else ""
         if WAL in self.vaults or parent not in self.vaults:
             return self
         url = f"{self.vaults[parent].url.rstrip('/').removesuffix('-db')}-{WAL}"
@@ -175,14 +175,14 @@ class Config(Model):
         if self.sealing == "together":
             return self  # the other pods' configurations assign the sources
         referenced = {*self._referenced_vaults(CLUSTER), *self._referenced_vaults(DATABASES)}
-        if self.continuous and WAL in referenced:
+        if self.wal_databases and WAL in referenced:
             raise ValueError(f"expected no source that goes to vault {WAL}: it holds the WAL of continuous archiving")
-        if any(entry.vaults[0] not in self.vaults for entry in self.continuous):
+        if any(entry.vaults[0] not in self.vaults for entry in self.wal_databases):
             raise ValueError("expected a vault for the dumps of each database with continuous: true")
         if absent := sorted(referenced - set(self.vaults) - {CLUSTER, DATABASES}):
             raise ValueError(f"expected a vault {', '.join(absent)} under vaults, since a source names it")
         for name in sorted(set(self.vaults) - {CLUSTER, DATABASES}):
-            if name not in referenced and not (name == WAL and self.continuous):
+            if name not in referenced and not (name == WAL and self.wal_databases):
                 raise ValueError(
                     f"expected a source that goes to vault {name}, as in cluster: {{vaults: [cluster, {name}]}}"
                 )

@@ -59,23 +59,23 @@ def main() -> int:
 def _detach_stdio() -> None:
     """Redirect the standard streams to /dev/null, so that the parent sees EOF."""
     devnull = os.open(os.devnull, os.O_RDWR)
-    for descriptor in (0, 1, 2):
-        os.dup2(devnull, descriptor)
+    for fd in (0, 1, 2):
+        os.dup2(devnull, fd)
 
 
-def _note_is_current(descriptor: int, note: RevertNote) -> bool:
+def _note_is_current(fd: int, note: RevertNote) -> bool:
     """Return whether the open note has been neither removed nor replaced."""
     try:
         on_disk = watchdog.note_path(note.name).stat()
     except FileNotFoundError:
         return False
-    opened = os.fstat(descriptor)
+    opened = os.fstat(fd)
     return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
 
 
-def _revert_with_retries(note: RevertNote, access: PowerControlSpec, descriptor: int) -> None:
+def _revert_with_retries(note: RevertNote, access: PowerControlSpec, fd: int) -> None:
     deadline = time.monotonic() + _RETRY_TIMEOUT
-    while _note_is_current(descriptor, note) and time.monotonic() < deadline:
+    while _note_is_current(fd, note) and time.monotonic() < deadline:
         try:
             apply_revert(create_power_control(access, PlainReporter()), note.original)
         except DrkitError:

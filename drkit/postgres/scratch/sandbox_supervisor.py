@@ -146,11 +146,11 @@ def _execute(policy: SandboxPolicy, argv: list[str], protected: tuple[int, ...])
     os.execve(argv[0], argv, {**environment, "PATH": "/usr/bin:/bin"})  # noqa: S606 - deliberately without a shell
 
 
-def _bubblewrap(policy: SandboxPolicy, filter_descriptor: int) -> list[str]:
+def _bubblewrap(policy: SandboxPolicy, filter_fd: int) -> list[str]:
     program = shutil.which("bwrap")
     if program is None:
         raise FileNotFoundError("bwrap is not installed")
-    argv = [program, "--unshare-all", "--die-with-parent", "--seccomp", str(filter_descriptor), "--proc", "/proc"]
+    argv = [program, "--unshare-all", "--die-with-parent", "--seccomp", str(filter_fd), "--proc", "/proc"]
     mounts = {"--ro-bind-try": [*policy.read, *policy.sockets], "--bind": policy.write, "--dev-bind": _DEVICES}
     for option, paths in mounts.items():
         for path in paths:

@@ -3,8 +3,8 @@
 ``drkit.restore.fencing`` decides when. No old server is ever deleted.
 
 - ``fence``, in the step of that name, removes them from the load balancer, cuts their power and detaches their volumes.
-- ``release_addresses`` and ``free_name`` act only with ``--replace``, in the steps ``network`` and ``server``. They
-  hand an old server's Primary IPs and name to its replacement.
+- ``release_addresses`` and ``free_name`` act only with ``--replace``, while the network and the new servers are
+  created. They hand an old server's Primary IPs and name to its replacement, and power it off if it still runs.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class PointInTimeRecovery:
             NoSuchPoint: the requested time is in a gap.
             DrkitError: the WAL cannot be read or recovered.
         """
-        if self._archive.config.continuous and self._request.point == LATEST:
+        if self._archive.config.wal_databases and self._request.point == LATEST:
             self._store_local_wal()
         points = []
         for choice in self._select_streams(catalog):
@@ -163,7 +163,7 @@ class PointInTimeRecovery:
 
     def _is_selected(self, source: str) -> bool:
         entry, only = SourceEntry(source, "database", RECOVERED, OK), self._request.only
-        configured = (name for database in self._archive.config.continuous for name in source_names(database))
+        configured = (name for database in self._archive.config.wal_databases for name in source_names(database))
         return any(source_matches(source, name) for name in configured) and (
             not only or any(matches_selector(entry, selector) for selector in only)
         )
@@ -174,7 +174,7 @@ class PointInTimeRecovery:
         return any(self._is_selected(name) for name in known if any(source_matches(name, own) for own in configured))
 
     def _select_streams(self, catalog: Catalog) -> Iterator[_SelectedStream]:
-        sources = [source for entry in self._archive.config.continuous for source in source_names(entry)]
+        sources = [source for entry in self._archive.config.wal_databases for source in source_names(entry)]
         if not sources or self._request.point != LATEST:
             return
         if self._request.from_vault:
@@ -241,7 +241,7 @@ class PointInTimeRecovery:
 
     def _recover_stream(self, choice: _SelectedStream, window: RecoveryWindow, *, physical: bool) -> Point:
         at, config = self._request.at, self._archive.config
-        clusters = (entry for entry in config.continuous if isinstance(entry, CnpgDatabase))
+        clusters = (entry for entry in config.wal_databases if isinstance(entry, CnpgDatabase))
         cluster = next((entry for entry in clusters if entry.cnpg == choice.stream), None)
         with recover(self._archive, window, at) as recovered:
             scratch, time = recovered.scratch, format_timestamp(recovered.time)

@@ -73,8 +73,8 @@ def test_dump_is_extracted_with_borg_alone(site: Site, database: Callable[..., s
     (dump,) = (site.path / "extracted").rglob("database.dump")
     copy = database()
     argv = pg_restore_command([find_client("pg_restore", site.postgres.major)], copy, [str(dump)])
-    with restore_environment(site.postgres.dsn(copy)) as (env, descriptors):
-        subprocess.run(argv, env=env, pass_fds=descriptors, check=True)
+    with restore_environment(site.postgres.dsn(copy)) as (env, fds):
+        subprocess.run(argv, env=env, pass_fds=fds, check=True)
     with site.connect(copy) as connection:
         assert connection.execute("select count(*) from notes").fetchone() == (rows,)
 

@@ -139,10 +139,10 @@ def test_password_is_passed_in_a_private_in_memory_file(monkeypatch: pytest.Monk
     dsn = parse_dsn(f"host=db port=5 user=u dbname=d password='{escaped}'", "dsn")
     with libpq_environment(dsn) as (
         environment,
-        (descriptor,),
+        (fd,),
     ):
         file = Path(environment["PGPASSFILE"])
-        assert file == Path(f"/proc/self/fd/{descriptor}")
+        assert file == Path(f"/proc/self/fd/{fd}")
         for _ in range(2):
             assert file.read_text() == "*:*:*:*:s3cret\\:with\\\\odd @characters\n"
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -150,7 +150,7 @@ def test_password_is_passed_in_a_private_in_memory_file(monkeypatch: pytest.Monk
         assert "PGPASSWORD" not in environment
         assert {"PGHOST": "db", "PGPORT": "5", "PGUSER": "u", "PGDATABASE": "d"}.items() <= environment.items()
     with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(descriptor)
+        os.fstat(fd)
 
 
 def test_no_password_file_is_created_without_a_password() -> None:
