@@ -95,8 +95,8 @@ class Login:
 
 def back_up(
     directory: Path, login: Login, servers: Sequence[Node], agents: Sequence[Node], programs: tuple[Path, ...] = ()
-) -> None:
-    """Store every source that a restore needs in ``directory``, where another process can read it."""
+) -> MemoryVault:
+    """Return a vault with every source that a restore needs. Other processes read its copy in ``directory``."""
     vault = MemoryVault("cluster")
     entries: dict[str, Any] = {}
     hosts = [SshNode(node.name, node.address, login.ssh) for node in (*servers, *agents)]
@@ -116,6 +116,7 @@ def back_up(
             host.close()
     (directory / "descriptor.json").write_text(json.dumps(entries))
     (directory / "vault.pickle").write_bytes(pickle.dumps(vault))
+    return vault
 
 
 @dataclass(frozen=True)

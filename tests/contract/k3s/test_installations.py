@@ -12,6 +12,7 @@ from tests.contract.k3s.cluster import SECRET, container
 from tests.contract.k3s.nodes import Node, docker, run_in_parallel, until
 from tests.contract.k3s.stepped_restore import Login, back_up
 from tests.contract.k3s.test_cluster_restore import boot_machines, count_ready_pods, plan_restore
+from tests.contract.streams import read
 from tests.installations import INSTALLATIONS, Host, Installation
 
 if TYPE_CHECKING:
@@ -58,8 +59,8 @@ def test_an_installation_is_restored(name: str, machines: Machines, tmp_path: Pa
         token = install(row, *old)
         old[0].ok("k3s", "kubectl", "create", "secret", "generic", "old", "--from-literal=key=in-plain-text")
         (tmp_path / "backup").mkdir()
-        back_up(tmp_path / "backup", login, old[:1], old[1:])
-        encrypted = b"in-plain-text" not in (tmp_path / "backup/datastore").read_bytes()
+        vault = back_up(tmp_path / "backup", login, old[:1], old[1:])
+        encrypted = b"in-plain-text" not in read(vault, "datastore")
         assert encrypted == ("secrets-encryption" in row.settings)
         docker("cp", f"{old[0].container}:{BINARY}", str(tmp_path / "k3s"))
         run_in_parallel(Node.power_off, old)
