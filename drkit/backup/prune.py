@@ -273,8 +273,8 @@ class PruneRun:
                     try:
                         single_copy = replace(point, vaults={vault: archive_id})
                         descriptor = open_descriptor(single_copy, self._vaults, self._verifier)
-                        for vault_name, earlier in descriptor.earlier.items():
-                            reported[vault_name].append(earlier)
+                        for vault_name, archive_records in descriptor.earlier.items():
+                            reported[vault_name].append(archive_records)
                     except VerificationFailed as error:
                         problems.append(f"vault {vault}, {error.message}")
         return {vault: merge_reported_archives(local, reported[vault]) for vault, local in recorded.items()}, problems

@@ -2,6 +2,14 @@
 
 Borg allows one writer, and each call costs about a second. A large source is streamed into its own archive, while the
 next source is being opened. Small sources are collected in memory and stored as the files of a shared archive.
+
+What happens if a source, such as a database dump, is interrupted:
+
+- Its data is never kept. ``SourceStream.finish`` raises an error unless the data is complete, and both a small source
+  and the archive of a large one are accepted only after that call. If drkit itself dies, Borg discards the archive.
+- ``SourceInterrupted`` means that the cause is transient: PostgreSQL restarted or failed over, or tables were locked.
+  The source is read again from its start, after each of ``RETRY_DELAYS``.
+- After any other error, or the last retry, the source's entry has the status ``FAILED``, and the others continue.
 """
 
 from __future__ import annotations

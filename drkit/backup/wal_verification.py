@@ -123,7 +123,7 @@ def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: da
             with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
                 fingerprints.prepare_session(session)
                 session.execute("set enable_indexonlyscan = off")
-                fingerprints.take_fingerprint(session, content=False)
+                fingerprints.take_fingerprint(session, checksums=False)
                 count, damaged = _check_indexes(session)
             indexes += count
             problems += [f"{database}: {text}" for text in damaged]
@@ -206,8 +206,8 @@ def compare_with_dump(session: ManagedSession, details: SourceDetails) -> tuple[
     skipped |= {name for (name,) in session.execute(f"{_TABLES} and relpersistence = 'u'")}
     expected = {name: table for name, table in details["fingerprint"]["tables"].items() if name not in skipped}
     session.execute(set_statement(details["session"], local=False))
-    content = any("checksum" in table for table in expected.values())
-    tables = fingerprints.take_fingerprint(session, content=content, original=details)["tables"]
+    checksums = any("checksum" in table for table in expected.values())
+    tables = fingerprints.take_fingerprint(session, checksums=checksums, original=details)["tables"]
     actual = {name: table for name, table in tables.items() if name not in skipped}
     return len(expected), fingerprints.diff_fingerprints({"tables": expected}, {"tables": actual})
 

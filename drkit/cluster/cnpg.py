@@ -27,13 +27,6 @@ CONTAINER = "postgres"
 WAIT_SECONDS = 120.0
 """How long to wait for a primary. A failover with default settings takes about a minute."""
 _POLL_SECONDS = 1.0
-# Client errors, in the C locale, that indicate a server shutdown, restart or failover.
-_SERVER_LOST = re.compile(
-    r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
-    r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
-    r"|in a read-only transaction"  # the server was demoted, or its role is undecided
-    r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
-)
 _QUANTITY = re.compile(r"(\d{1,18}(?:\.\d{0,9})?)(|[kMGTPE]|[KMGTPE]i)")
 _UNITS = "KMGTPE"
 
@@ -100,11 +93,6 @@ def current_primary(kube: KubeApi, cluster: PostgresCluster) -> PostgresInstance
         SourceFailed: the cluster does not exist.
     """
     return _current_instance(kube, cluster, "primary")
-
-
-def indicates_server_loss(message: str) -> bool:
-    """Return whether an error message indicates a server shutdown, restart or failover."""
-    return _SERVER_LOST.search(message) is not None
 
 
 def is_still_ready(kube: KubeApi, expected: PostgresInstance) -> bool:

@@ -109,9 +109,9 @@ class DumpFacts:
 class DatabaseDump:
     """A running dump, created by ``start_dump``. The caller must ``close`` it."""
 
-    def __init__(self, access: DumpSource, session: ManagedSession, cleanup: ExitStack, *, content: bool) -> None:
+    def __init__(self, access: DumpSource, session: ManagedSession, cleanup: ExitStack, *, checksums: bool) -> None:
         self.access = access
-        self._session, self._cleanup, self._content = session, cleanup, content
+        self._session, self._cleanup, self._checksums = session, cleanup, checksums
         self._fingerprint: fingerprints.Fingerprint = {}
         self._warnings: list[str] = []
         session.execute("set statement_timeout = 0")
@@ -145,7 +145,7 @@ class DatabaseDump:
         """Wait for pg_dump and complete the fingerprint. Raises ``SourceFailed`` if either fails."""
         self._stream.finish()
         try:
-            from_stream = self._stream.details() or fingerprints.take_fingerprint(self._session, content=True)
+            from_stream = self._stream.details() or fingerprints.take_fingerprint(self._session, checksums=True)
             self._fingerprint = {
                 **from_stream,
                 "large_objects": fingerprints.count_large_objects(self._session),
@@ -244,7 +244,7 @@ class DatabaseDump:
                 pass
 
     def _count_rows(self, toc: Toc, reader: DumpReader, directory: Path | None) -> dict[str, Any]:
-        totals = {table.name: fingerprints.new_totals(table, content=self._content) for table in self._tables}
+        totals = {table.name: fingerprints.new_totals(table, checksums=self._checksums) for table in self._tables}
         expected = {b"%d" % table.oid: table.name for table in self._tables if not table.unlogged_on_standby}
         data = (entry for entry in toc.entries if entry.kind == dump_format.TABLE_DATA)
         names = {entry.id: expected[entry.oid] for entry in data if entry.oid in expected}
@@ -298,11 +298,11 @@ def _count_files(toc: Toc, directory: Path, totals: Mapping[int, RowTotals]) -> 
     return set(totals)
 
 
-def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
+def start_dump(access: DumpSource, *, checksums: bool) -> DatabaseDump:
     """Start dumping a database.
 
     Args:
-        content: include a checksum of each table in the fingerprint.
+        checksums: include a checksum of each table in the fingerprint.
 
     Raises:
         TablesBusy: concurrent DDL interfered; a retry may succeed.
@@ -314,7 +314,7 @@ def start_dump(access: DumpSource, *, content: bool) -> DatabaseDump:
     cleanup.callback(session.close)
     cleanup.callback(session.cancel)
     try:
-        return DatabaseDump(access, session, cleanup, content=content)
+        return DatabaseDump(access, session, cleanup, checksums=checksums)
     except BaseException as error:
         cleanup.close()
         if isinstance(error, StatementFailed):

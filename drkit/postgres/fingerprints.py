@@ -105,11 +105,11 @@ def prepare_session(session: SqlSession) -> None:
         session.execute(statement)
 
 
-def take_fingerprint(session: ManagedSession, *, content: bool, original: SourceDetails | None = None) -> Fingerprint:
+def take_fingerprint(session: ManagedSession, *, checksums: bool, original: SourceDetails | None = None) -> Fingerprint:
     """Count the rows and large objects of a restored database. Call ``prepare_session`` first.
 
     Args:
-        content: also compute a checksum of each table.
+        checksums: also compute a checksum of each table.
         original: the details of the dump, so that the same columns are hashed in the same encoding.
     """
     tables, encoding = system_catalog.list_tables(session), "SQL_ASCII"  # no conversion
@@ -118,12 +118,12 @@ def take_fingerprint(session: ManagedSession, *, content: bool, original: Source
             _with_recorded_columns(table, original["fingerprint"]["tables"].get(table.name, {})) for table in tables
         ]
         encoding = original["encoding"]
-    totals: dict[str, RowTotals] = {table.name: new_totals(table, content=content) for table in tables}
+    totals: dict[str, RowTotals] = {table.name: new_totals(table, checksums=checksums) for table in tables}
     readable = [table for table in tables if not table.unlogged_on_standby]
     scans = {
         table.name: _table_scan(table, totals[table.name], encoding)
         for table in readable
-        if content or table.has_planned_code
+        if checksums or table.has_planned_code
     }
     for scan in scans.values():
         session.scan(scan)
@@ -147,10 +147,10 @@ def _table_scan(table: CatalogTable, totals: RowTotals, encoding: str) -> TableS
     return TableScan(statement=statement, checksum=totals.checksum, order=totals.order)
 
 
-def new_totals(table: CatalogTable, *, content: bool) -> RowTotals:
+def new_totals(table: CatalogTable, *, checksums: bool) -> RowTotals:
     """Return empty totals for a table. A restore may change the order of inherited columns."""
     order = order_by_name(table.columns, table.unchecked) if table.inherits or table.unchecked else ()
-    return RowTotals(checksum=0 if content else None, order=order)
+    return RowTotals(checksum=0 if checksums else None, order=order)
 
 
 def table_fingerprints(tables: Sequence[CatalogTable], totals: Mapping[str, RowTotals]) -> dict[str, dict[str, Any]]:
@@ -181,13 +181,13 @@ def compare_restored(
         missing: the tables and sequences whose data was refused, with the number of refused rows.
     """
     expected, missing = details["fingerprint"], missing or {}
-    content = any("checksum" in table for table in expected["tables"].values())
+    checksums = any("checksum" in table for table in expected["tables"].values())
     prepare_session(session)
     session.execute(set_statement(details["session"], local=False))
     secured = session.execute(_MAKE_READABLE).fetchall()
     if secured:  # a transaction keeps all its locks, so it is avoided otherwise
         session.execute("begin;" + ";".join(statement for (statement,) in secured))
-    actual = {**take_fingerprint(session, content=content, original=details), **read_sequences(session)}
+    actual = {**take_fingerprint(session, checksums=checksums, original=details), **read_sequences(session)}
     if secured:
         session.execute("rollback")
     tables = dict(expected["tables"])

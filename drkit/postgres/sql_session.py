@@ -42,6 +42,13 @@ MAX_OUTPUT_BYTES = 128 * 1024 * 1024
 """Limits a result in memory, because a namespace's administrator controls the programs in its pods."""
 _SERVER_FAILURES = ("08", "25006", "40", "53", LOCK_NOT_AVAILABLE, "57", "58000", "58030", "XX001", "XX002")
 """Connections, demotion, deadlocks, resources, locks, shutdowns, I/O and corruption. XX000 often means bad input."""
+# Client errors, in the C locale, that indicate a server shutdown, restart or failover.
+_SERVER_LOST = re.compile(
+    r"terminating connection|server closed the connection|connection to server was lost|the connection was lost"
+    r"|is shutting down|is starting up|in recovery mode|conflict with recovery|invalid snapshot identifier"
+    r"|in a read-only transaction"  # the server was demoted, or its role is undecided
+    r"|connection to server on socket \S+ failed: (No such file or directory|Connection refused)"
+)
 _QUOTED = re.compile(r"""\b[Ee]'(?:[^'\\]|\\.|'')*+'|(?<!\b[Ee])'[^']*'|"[^"]*+["]""", re.DOTALL)
 _PSQL_HAZARD = re.compile(r"""[\\'"$;]|--|/\*|:(LAST_ERROR|DBNAME)""")
 """Outside quotes, these could make psql run a meta-command or wait for more input. pg_dump never prints them."""
@@ -151,6 +158,11 @@ class ManagedSession(SqlSession, Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+def indicates_server_loss(message: str) -> bool:
+    """Return whether an error message indicates a server shutdown, restart or failover."""
+    return _SERVER_LOST.search(message) is not None
 
 
 def try_statement(session: SqlSession, statement: str) -> str:

@@ -132,7 +132,7 @@ class ProviderVolume:
 
 @dataclass(frozen=True)
 class DesiredResources:
-    """All resources that one restore needs.
+    """All resources that one restore needs, and those of the old cluster that they replace.
 
     Attributes:
         restore_id: stored as a label on every created resource.

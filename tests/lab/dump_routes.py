@@ -106,7 +106,7 @@ class CaseBackup:
 def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBackup:
     vault = MemoryVault()
     vault.create()
-    with open_dump(access, content=content) as running:
+    with open_dump(access, checksums=content) as running:
         stored = vault.store("archive", running, file_name="database.dump")
         details = running.details()
     entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)

@@ -21,9 +21,9 @@ class CuttingProxy:
     Changing ``target`` affects only new connections.
     """
 
-    def __init__(self, target: int) -> None:
+    def __init__(self, target: int, port: int = 0) -> None:
         self.target = target
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server(("127.0.0.1", port))
         self.port: int = self._listener.getsockname()[1]
         self.limit: int | None = None
         self._forwarded = 0
@@ -47,6 +47,7 @@ class CuttingProxy:
         self.limit = None
 
     def close(self) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)  # otherwise the waiting accept() would keep the port open
         self._listener.close()
 
     def _accept(self) -> None:
@@ -72,8 +73,8 @@ class CuttingProxy:
 
 
 @contextmanager
-def cutting_proxy(target: int) -> Iterator[CuttingProxy]:
-    proxy = CuttingProxy(target)
+def cutting_proxy(target: int, *, port: int = 0) -> Iterator[CuttingProxy]:
+    proxy = CuttingProxy(target, port)
     try:
         yield proxy
     finally:

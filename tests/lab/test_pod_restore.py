@@ -105,7 +105,7 @@ def local_pod(postgres: LabPostgres, lab_directory: Path) -> LocalPod:
 def dump_to_vault(kube: LocalPod, database: str) -> tuple[MemoryVault, SourceEntry]:
     vault = MemoryVault()
     vault.create()
-    with open_dump(PodDatabase(kube, "space", "pod", database), content=True) as running:
+    with open_dump(PodDatabase(kube, "space", "pod", database), checksums=True) as running:
         stored = vault.store(ARCHIVE, running, file_name="database.dump")
         details = running.details()
     entry = source("database/space/pair/x", archive=ARCHIVE, size=stored.size, sha256=stored.sha256, details=details)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
 from psycopg import sql
 
+from drkit.lab.ports import free_port
 from tests.lab.processes import find_descendants, is_alive
 from tests.lab.site import Site, finish
+from tests.lab.tcp_proxy import cutting_proxy
+from tests.lab.test_vault_failures import LARGE_TABLE_SQL
 from tests.lab.waiting import until
 
 if TYPE_CHECKING:
@@ -89,6 +93,36 @@ def test_killed_pg_dump_leaves_no_archive_and_other_sources_are_sealed(
     assert "was killed" in result.err
     site.run("backup")
     site.run("verify", "--deep")
+
+
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+@pytest.mark.parametrize("staging", ["", "staging: dumps\n"], ids=["stream", "directory"])
+def test_dump_is_repeated_after_its_server_restarted(
+    site: Site, database: Callable[..., str], staging: str, *, is_large: bool
+) -> None:
+    """A proxy stands in for the restart: it closes its connections, and then refuses new ones for a while."""
+    name = database(LARGE_TABLE_SQL if is_large else "create table t as select generate_series(1, 300000) as id")
+    site.write({"shop": name}, extra_yaml=staging)
+    (site.path / "dumps").mkdir()
+    with cutting_proxy(site.postgres.port) as proxy:
+        (site.path / "from-0.dsn").write_text(replace(site.postgres, port=proxy.port).address(name))
+        proxy.cut_after(12_000_000 if is_large else 1_000_000, downstream=True)
+        child = site.start("backup", "--json")
+        until(lambda: proxy.cuts > 0 or child.poll() is not None)
+    assert child.stderr is not None
+    assert any("Connection refused" in line for line in child.stderr)
+    with cutting_proxy(site.postgres.port, port=proxy.port):
+        result = finish(child)
+    assert result.status == 0, result.err
+    site.run("verify", "--deep")
+
+
+def test_wrong_port_fails_without_retries(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    (site.path / "from-0.dsn").write_text(replace(site.postgres, port=free_port()).address(small_database))
+    result = site.run("backup", expect=3)
+    assert "Connection refused" in result.err
+    assert "retrying" not in result.err
 
 
 def test_drop_table_waits_for_the_dump(site: Site, database: Callable[..., str]) -> None:

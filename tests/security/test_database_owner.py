@@ -169,7 +169,7 @@ def _configured(postgres: LabPostgres, database: str, **login: str) -> Dsn:
 
 def _back_up(access: DumpSource, *, content: bool) -> dict[str, Any]:
     """Dump a database and return the fingerprints of its tables."""
-    with closing(dump.start_dump(access, content=content)) as running:
+    with closing(dump.start_dump(access, checksums=content)) as running:
         while os.read(running.fileno(), 65536):
             pass
         running.finish()
@@ -253,7 +253,7 @@ def test_relation_replaced_after_the_snapshot(
 def test_names_stay_locked_while_pg_dump_runs(attacker: Attacker, route: DatabaseRoute) -> None:
     name = attacker.create_trapped_database(TABLES + SHOP)
     access = route(name)
-    with closing(dump.start_dump(access, content=False)):
+    with closing(dump.start_dump(access, checksums=False)):
         for swap, script in SWAPS.items():
             if swap != "schema" or "archivist" not in access.display_name:  # only a superuser can lock a schema
                 with pytest.raises(psycopg.errors.LockNotAvailable):
@@ -271,7 +271,7 @@ def test_index_added_to_a_materialized_view_gains_no_privileges(attacker: Attack
             if current_user <> 'mallory' then perform public.trap(); end if;
             return 0;
         end $$""")
-    with closing(dump.start_dump(route(name), content=False)) as running:
+    with closing(dump.start_dump(route(name), checksums=False)) as running:
         attacker.run(name, "create index on stored ((id + climb()))")
         while os.read(running.fileno(), 65536):
             pass

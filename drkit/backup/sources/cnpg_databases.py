@@ -17,7 +17,7 @@ from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.postgres import roles, system_catalog
 from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.sql_session import StatementFailed
+from drkit.postgres.sql_session import StatementFailed, indicates_server_loss
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -84,7 +84,7 @@ class CnpgDatabaseSource:
             instance = _choose_instance(self.kube, preferred, self.database)
         server = PodDatabase(self.kube, self.cluster.namespace, instance.pod, self.database)
         with _classify_errors(self.kube, instance):
-            context = open_dump(server, content=self.content_checksums)
+            context = open_dump(server, checksums=self.content_checksums)
             stream = context.__enter__()
         finished = threading.Event()
         threading.Thread(
@@ -194,7 +194,7 @@ def _classify_errors(kube: KubeClient, instance: PostgresInstance) -> Iterator[N
             message = f"{instance.pod}, a replica, cancelled the dump to keep up; the primary is read instead"
             raise ReplicaCancelled(message) from error
         try:
-            is_lost = cnpg.indicates_server_loss(error.message) or not cnpg.is_still_ready(kube, instance)
+            is_lost = indicates_server_loss(error.message) or not cnpg.is_still_ready(kube, instance)
         except SourceFailed:  # the instance's state is unknown, so report the original error
             raise error from None
         if is_lost:
@@ -289,10 +289,10 @@ def cnpg_sources(config: Config, kube: KubeClient) -> list[Source]:
         # No databases are expected without a vault for them. The manifests source reports the API error.
         return failed or ([FailedSource("database", None, error)] if DATABASES in config.vaults else [])
     clusters = sorted({*listed, *entries})
-    content = config.proofs == "content"
+    checksums = config.proofs == "content"
 
     def discover(cluster: PostgresCluster) -> list[Source]:
-        return _discover_sources(kube, cluster, entries.get(cluster), content=content)
+        return _discover_sources(kube, cluster, entries.get(cluster), checksums=checksums)
 
     with ThreadPoolExecutor(_MAX_WORKERS, "find databases") as pool:
         return [source for group in pool.map(discover, clusters) for source in group]
@@ -313,7 +313,7 @@ def _parse_cluster(entry: CnpgDatabase) -> PostgresCluster:
 
 
 def _discover_sources(
-    kube: KubeClient, cluster: PostgresCluster, entry: CnpgDatabase | None, *, content: bool
+    kube: KubeClient, cluster: PostgresCluster, entry: CnpgDatabase | None, *, checksums: bool
 ) -> list[Source]:
     try:
         connectable = list_databases(kube, cluster)
@@ -327,7 +327,7 @@ def _discover_sources(
         name = f"database/{cluster}/{database}"
         if connectable.get(database):
             dumps.append(
-                CnpgDatabaseSource(name, kube, cluster, database, read_from, content_checksums=content, vaults=vaults)
+                CnpgDatabaseSource(name, kube, cluster, database, read_from, content_checksums=checksums, vaults=vaults)
             )
         else:
             dumps.append(FailedSource(name, cluster, _unavailable_error(cluster, database, connectable), vaults=vaults))

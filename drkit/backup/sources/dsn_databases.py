@@ -2,24 +2,57 @@
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager
-from dataclasses import KW_ONLY, asdict, dataclass
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import KW_ONLY, asdict, dataclass, field
+from threading import Event
 from typing import TYPE_CHECKING, Any
 
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
 from drkit.postgres import dump, roles, system_catalog
 from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.sql_session import indicates_server_loss
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from drkit.backup.sources.source import SourceStream
     from drkit.postgres.connection import Dsn
     from drkit.postgres.database_access import DumpSource
+
+
+@contextmanager
+def _classify_errors(server_reached: Event) -> Iterator[None]:
+    """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
+
+    A refused connection counts only if the server was reached before, so that a wrong address fails at once.
+    """
+    try:
+        yield
+    except SourceFailed as error:
+        if indicates_server_loss(error.message) or (server_reached.is_set() and "Connection refused" in error.message):
+            server_reached.set()
+            raise SourceInterrupted(error.message, error.hint) from error
+        raise
+    server_reached.set()
+
+
+@dataclass(frozen=True)
+class _NetworkStream:
+    stream: SourceStream
+    server_reached: Event
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        with _classify_errors(self.server_reached):
+            self.stream.finish()
+
+    def details(self) -> dict[str, Any]:
+        return self.stream.details()
 
 
 @dataclass(frozen=True)
@@ -34,20 +67,27 @@ class DatabaseSource:
     bin_dirs: tuple[Path, ...]
     kind: str = "database"
     vaults: Sequence[str] = ("databases",)
+    server_reached: Event = field(default_factory=Event, repr=False, compare=False)
+    """Set once the server has answered. All sources of one server share it."""
 
     @property
     def file_name(self) -> str:
         """The file name. ``pg_restore`` reads a ``.dump`` directly, and a ``.tar`` after unpacking."""
         return "database.dump" if self.staging is None else "database.tar"
 
-    def open(self) -> AbstractContextManager[SourceStream]:
-        return open_dump(NetworkDatabase(self.dsn, self.staging, self.bin_dirs), content=self.content_checksums)
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        access = NetworkDatabase(self.dsn, self.staging, self.bin_dirs)
+        with ExitStack() as stack:
+            with _classify_errors(self.server_reached):
+                stream = stack.enter_context(open_dump(access, checksums=self.content_checksums))
+            yield _NetworkStream(stream, self.server_reached)
 
 
 @contextmanager
-def open_dump(access: DumpSource, *, content: bool) -> Iterator[DumpStream]:
+def open_dump(access: DumpSource, *, checksums: bool) -> Iterator[DumpStream]:
     """Start a dump and stop it on exit. See ``drkit.postgres.dump`` for the errors."""
-    with closing(dump.start_dump(access, content=content)) as running:
+    with closing(dump.start_dump(access, checksums=checksums)) as running:
         yield DumpStream(running)
 
 
@@ -86,10 +126,12 @@ class GlobalsSource:
     kind: str = "globals"
     vaults: Sequence[str] = ("databases",)
     file_name: str = "globals.sql"
+    server_reached: Event = field(default_factory=Event, repr=False, compare=False)
 
     @contextmanager
     def open(self) -> Iterator[SourceStream]:
-        result = self._dump()
+        with _classify_errors(self.server_reached):
+            result = self._dump()
         details: dict[str, Any] = {"passwords": result.passwords, "digest": roles.script_digest(result.sql)}
         details["databases"] = list(self.databases)
         if not result.passwords:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from threading import Event
 from typing import TYPE_CHECKING
 
 from drkit.backup.sources.dsn_databases import DatabaseSource, GlobalsSource
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
     from drkit.postgres.connection import Dsn
 
 
+_Address = tuple[str | None, ...]
+
+
 def configured_sources(config: Config) -> tuple[Source, ...]:
     """Return all sources: those of the cluster, the databases, and the roles of each database server.
 
@@ -26,7 +31,9 @@ def configured_sources(config: Config) -> tuple[Source, ...]:
     Raises:
         ConfigurationError: a secret or a required setting is missing.
     """
-    databases = [_database_source(config, entry) for entry in config.databases if isinstance(entry, DsnDatabase)]
+    reached: defaultdict[_Address, Event] = defaultdict(Event)
+    entries = (entry for entry in config.databases if isinstance(entry, DsnDatabase))
+    databases = [_database_source(config, entry, reached) for entry in entries]
     return (*_discover_cluster(config), *databases, *_globals_sources(databases))
 
 
@@ -63,7 +70,11 @@ def _reject_api_settings(config: Config) -> None:
         )
 
 
-def _database_source(config: Config, database: DsnDatabase) -> DatabaseSource:
+def _address(dsn: Dsn) -> _Address:
+    return tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
+
+
+def _database_source(config: Config, database: DsnDatabase, reached: defaultdict[_Address, Event]) -> DatabaseSource:
     dsn = read_dsn(database, "databases")
     content = config.proofs == "content"
     bin_dirs = tuple(config.postgresql.bin_dirs)
@@ -74,6 +85,7 @@ def _database_source(config: Config, database: DsnDatabase) -> DatabaseSource:
         staging=config.staging,
         bin_dirs=bin_dirs,
         vaults=tuple(database.vaults),
+        server_reached=reached[_address(dsn)],
     )
 
 
@@ -89,11 +101,9 @@ def read_dsn(database: DsnDatabase, section: str) -> Dsn:
 
 def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
     """Return one source per distinct server address."""
-    servers: dict[tuple[str | None, ...], list[DatabaseSource]] = {}
+    servers: dict[_Address, list[DatabaseSource]] = {}
     for database in databases:
-        parameters = database.dsn.parameters
-        address = tuple(parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
-        servers.setdefault(address, []).append(database)
+        servers.setdefault(_address(database.dsn), []).append(database)
     return [
         GlobalsSource(
             f"globals/{group[0].name.partition('/')[2]}",
@@ -101,6 +111,7 @@ def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]
             group[0].bin_dirs,
             tuple(source.name for source in group),
             vaults=tuple(dict.fromkeys(vault for source in group for vault in source.vaults)),
+            server_reached=group[0].server_reached,
         )
         for group in servers.values()
     ]

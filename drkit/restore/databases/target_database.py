@@ -16,7 +16,7 @@ from drkit.postgres import extensions, system_catalog
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.programs import client_major, major_version
 from drkit.postgres.source_settings import neutralize_session
-from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
+from drkit.postgres.sql_session import StatementFailed, indicates_server_loss, quote_identifier, quote_literal
 from drkit.restore.databases.staging_database import database_exists
 
 if TYPE_CHECKING:
@@ -286,7 +286,7 @@ class InstanceServer(PodDatabase):
 
         A lost connection always counts, because the API server may take a minute to learn the cause.
         """
-        if error.transient or cnpg.indicates_server_loss(error.message):
+        if error.transient or indicates_server_loss(error.message):
             return True
         for _ in range(_POD_CHECKS_AFTER_ERROR):
             with suppress(SourceFailed):  # an API outage says nothing about the instance

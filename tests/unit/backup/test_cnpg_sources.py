@@ -108,7 +108,7 @@ def dumps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace pg_dump with a fake."""
 
     @contextmanager
-    def dumping(server: PodDatabase, *, content: bool) -> Iterator[FakeDump]:
+    def dumping(server: PodDatabase, *, checksums: bool) -> Iterator[FakeDump]:
         yield FakeDump(server.pod)
 
     monkeypatch.setattr(cnpg_databases, "open_dump", dumping)
