@@ -11,7 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from drkit.common.text_format import join_truncated
-from drkit.postgres import background_jobs, extensions, pg_restore
+from drkit.postgres import extensions, pg_restore
+from drkit.postgres.adapt_entries import MISSING_COLLATION, EntryAdapter, find_late_tables
 from drkit.postgres.dump_format import (
     DATA,
     GENERATED_VALUES,
@@ -19,20 +20,17 @@ from drkit.postgres.dump_format import (
     PRE_DATA,
     SEQUENCE_SET,
     TABLE_DATA,
-    for_newer_servers,
     split_expressions,
     statement_entry,
 )
 from drkit.postgres.refused_rows import (
     RowObstacle,
     add_not_valid,
-    allow_nulls_statement,
     load_accepted_rows,
     remove_obstacles,
     restore_obstacle,
 )
 from drkit.postgres.roles import split_statements
-from drkit.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
 from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
 from drkit.postgres.system_catalog import count_free_connections
 
@@ -48,29 +46,11 @@ if TYPE_CHECKING:
 _PRIVILEGES = ("ACL", "DEFAULT ACL")
 """Restored last, because an owner may have revoked their own."""
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
-_EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
-_WITH_EXPRESSIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT", "TRIGGER", "POLICY", "RULE", "FUNCTION")
-_NEEDS_SETTINGS = re.compile(
-    rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S|'::money"
-)
-"""DISTINCT FROM, NULLIF, USING and CASE use an operator that pg_dump cannot qualify: citext would compare as text."""
-_GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
-_READS_A_TABLE = re.compile(rb" IMMUTABLE\b.*\b(?i:from)\b", re.DOTALL)
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
-_EMPTY_PATH = b"\nset local search_path = '';\n"
-_RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
-_ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
-_TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
-_COLLATIONS = """select quote_ident(collname) from pg_collation
- where collnamespace = 'pg_catalog'::regnamespace
-   and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
-_MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
-_COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
-_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
 _DISABLED_SUBSCRIPTION = (
     "subscription {name} is disabled; check its slot on the publisher, then run: ALTER SUBSCRIPTION {name} ENABLE;"
     " ALTER SUBSCRIPTION {name} REFRESH PUBLICATION WITH (copy_data = false)"
@@ -127,25 +107,16 @@ class DumpLoad:
         self._dump, self._program, self._session, self._details = dump, program, session, details
         self._toc = dump.toc
         self._entries = {entry.id: entry for entry in dump.toc.entries}
-        self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
-        self._collations = {name for (name,) in session.execute(_COLLATIONS)}
-        tables = details["fingerprint"]["tables"]
-        self._tables = {split_identifiers(name): name for name in tables}
-        self._plain_tables = {key: name for key, name in self._tables.items() if "partition_of" not in tables[name]}
-        missing = {self._toc.text(entry.tablespace) for entry in dump.toc.entries} - self._tablespaces
-        self.result = LoadResult(
-            warnings=[f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
-        )
+        self._tables = {split_identifiers(name): name for name in details["fingerprint"]["tables"]}
+        self.result = LoadResult()
+        self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         if session.execute("select 1 from pg_default_acl").fetchall():
             self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
-        self._prepared_extensions = extensions.installed_versions(session)
-        ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
         self._early_ids: set[int] = set()
-        self._ids_needing_path: set[int] = set()
 
     def try_in_transaction(self) -> bool:
         """Load everything or nothing, and return whether PostgreSQL accepted it."""
-        if self._late_tables():
+        if find_late_tables(self._toc):
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
@@ -174,7 +145,7 @@ class DumpLoad:
     def fill_tables(self, *, jobs: int) -> None:
         """Restore the rows and everything that follows them."""
         jobs = min(jobs, count_free_connections(self._session) - 1)
-        late_tables = self._late_tables()
+        late_tables = find_late_tables(self._toc)
         late = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
         if self._dump.is_directory:
@@ -214,63 +185,7 @@ class DumpLoad:
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
-        """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings."""
-        if self._toc.text(entry.tablespace) not in self._tablespaces:
-            entry = replace(entry, tablespace=b"")
-        if entry.kind in _COLLATED:
-            entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
-        table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
-        if nullable := self._details["fingerprint"]["tables"].get(table, {}).get("nullable"):
-            entry = replace(
-                entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
-            )
-        if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
-            move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
-            entry = replace(entry, definition=entry.definition + self._toc.encode(move))
-        entry = self._with_settings(for_newer_servers(entry))
-        return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
-
-    def _with_settings(self, entry: TocEntry) -> TocEntry:
-        if entry.kind == TABLE_DATA:
-            return replace(entry, copy=self._toc.encode(self._settings(entry)) + self._copy_statement(entry))
-        has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
-        if entry.kind in _EVALUATING or has_expressions or entry.id in self._ids_needing_path:
-            return replace(entry, definition=self._toc.encode(self._settings(entry)) + entry.definition + _RESET)
-        if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
-            return replace(entry, definition=_EMPTY_PATH + entry.definition)
-        return entry
-
-    def _copy_statement(self, entry: TocEntry) -> bytes:
-        """Load rows frozen, which speeds up the load and the index builds. Only for a table that this load created."""
-        name = self._plain_tables.get(self._toc.name(entry))
-        if self._toc.name(entry) not in self._tables:
-            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=self._prepared_extensions)
-            return self._toc.encode(delete) + entry.copy
-        if name is None or self.result.refused:
-            return entry.copy
-        return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
-
-    def _available_collation(self, match: re.Match[bytes]) -> bytes:
-        name = self._toc.text(match[1])
-        if not name or name in self._collations:
-            return match[0]
-        warning = _MISSING_COLLATION.format(name=name)
-        if warning not in self.result.warnings:
-            self.result.warnings.append(warning)
-        return b' COLLATE pg_catalog."default"'
-
-    def _settings(self, entry: TocEntry) -> str:
-        owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
-        is_refresh = entry.kind == "MATERIALIZED VIEW DATA"
-        settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
-        if is_refresh:
-            settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
-        elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
-            settings["lc_monetary"] = self._details["session"]["lc_monetary"]
-        if entry.kind == TABLE_DATA and self._details["encoding"] == "SQL_ASCII":
-            settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
-        settings["client_min_messages"] = "error"  # a function may warn about every row
-        return set_statement(settings, local=True)
+        return self._adapter.adapt(entry, freeze=not self.result.refused)
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         if not entries:
@@ -295,14 +210,6 @@ class DumpLoad:
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
 
-    def _late_tables(self) -> set[tuple[str, ...]]:
-        """Return the tables whose generated columns may read other tables, and would silently find them empty."""
-        entries = self._toc.entries
-        if not any(entry.kind == "FUNCTION" and _READS_A_TABLE.search(entry.definition) for entry in entries):
-            return set()
-        tables = (entry for entry in entries if entry.kind == "TABLE")
-        return {self._toc.name(entry) for entry in tables if _GENERATED_BY_FUNCTION.search(entry.definition)}
-
     def _replace_missing_locales(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Give refused collations the database's locale, repeat what needed them, and return the remaining errors."""
         entries = {entry.id: entry for entry in map(self._entry, errors) if entry}
@@ -315,7 +222,7 @@ class DumpLoad:
             name = ".".join(map(quote_identifier, self._toc.name(entry)))
             ((locale,),) = self._session.execute(_DATABASE_LOCALE)
             entries[entry.id] = replace(entry, definition=self._toc.encode(f"CREATE COLLATION {name} ({locale});"))
-            self.result.warnings.append(_MISSING_COLLATION.format(name=name))
+            self.result.warnings.append(MISSING_COLLATION.format(name=name))
         return self._repeat(list(entries.values()), errors) if missing else errors
 
     def _repeat(self, entries: Sequence[TocEntry], errors: list[RestoreError]) -> list[RestoreError]:
@@ -335,7 +242,8 @@ class DumpLoad:
         entries = [entry for error in errors if (entry := self._entry(error))]
         if not any(_UNRESOLVED_NAME.fullmatch(error.reason) for error in errors):
             return errors
-        self._ids_needing_path = {entry.id for entry in entries if b"LARGE OBJECT" not in entry.tag and entry.schema}
+        in_schemas = (entry for entry in entries if b"LARGE OBJECT" not in entry.tag and entry.schema)
+        self._adapter.ids_needing_path = {entry.id for entry in in_schemas}
         return self._repeat(entries, errors)
 
     def _split_refused_grants(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -382,7 +290,7 @@ class DumpLoad:
                 return errors
 
     def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
-        if failure := restore_obstacle(self._session, obstacle, self._settings(entry)):
+        if failure := restore_obstacle(self._session, obstacle, self._adapter.settings(entry)):
             self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
 
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -429,7 +337,7 @@ class DumpLoad:
             if entry is None or entry.kind != TABLE_DATA or error.statement:
                 remaining.append(error)
                 continue
-            copy = replace(entry, copy=self._toc.encode(self._settings(entry)) + entry.copy)
+            copy = replace(entry, copy=self._toc.encode(self._adapter.settings(entry)) + entry.copy)
             if lost := load_accepted_rows(self._dump, self._program, copy):
                 self._report_rows(entry, error.reason, lost)
         return remaining
