@@ -19,31 +19,52 @@ if TYPE_CHECKING:
 
 
 _EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
-_WITH_EXPRESSIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT", "TRIGGER", "POLICY", "RULE", "FUNCTION")
+_WITH_EXPRESSIONS = (
+    *("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT"),
+    *("TRIGGER", "POLICY", "RULE", "FUNCTION", "PROCEDURE"),
+)
 _NEEDS_SETTINGS = re.compile(
     rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S|'::money"
+    rb"|ROW\(|\) (IN|\S+ ANY|\S+ ALL) \( SELECT"
 )
-"""DISTINCT FROM, NULLIF, USING and CASE use an operator that pg_dump cannot qualify: citext would compare as text."""
+"""DISTINCT FROM, NULLIF, USING, CASE and comparisons of rows use operators that pg_dump cannot qualify: citext would
+compare as text."""
 _GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
-_READS_A_TABLE = re.compile(rb" IMMUTABLE\b.*\b(?i:from)\b", re.DOTALL)
+_FROM = re.compile(rb"\bfrom\b|\(table\b")
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
 _ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
 _TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
-_COLLATIONS = """select quote_ident(collname) from pg_collation
+_COLLATIONS = """select collname from pg_collation
  where collnamespace = 'pg_catalog'::regnamespace
    and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
 MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
 _COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
-_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:pg_catalog\.)?("[^"]+"|\w++)(?!\.)""")
+_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?("[^"]+"|\w++)(?!\.)""")
 
 
 def find_late_tables(toc: Toc) -> set[tuple[str, ...]]:
     """Return the tables whose generated columns may read other tables, and would silently find them empty."""
-    if not any(entry.kind == "FUNCTION" and _READS_A_TABLE.search(entry.definition) for entry in toc.entries):
-        return set()
+    functions = [
+        (entry.tag.partition(b"(")[0].lower(), entry.definition.lower())
+        for entry in toc.entries
+        if entry.kind == "FUNCTION"
+    ]
+
+    def reads_a_table(text: bytes) -> bool:
+        """Follow the calls from a text, by the names of the functions."""
+        callers = [text.lower()]
+        seen: set[bytes] = set()
+        while callers:
+            caller = callers.pop()
+            called = {definition for name, definition in functions if name in caller} - seen
+            seen |= called
+            callers += called
+        return any(map(_FROM.search, seen))
+
     tables = (entry for entry in toc.entries if entry.kind == "TABLE")
-    return {toc.name(entry) for entry in tables if _GENERATED_BY_FUNCTION.search(entry.definition)}
+    calls = {toc.name(entry): _GENERATED_BY_FUNCTION.search(entry.definition) for entry in tables}
+    return {name for name, call in calls.items() if call and reads_a_table(call[0])}
 
 
 class EntryAdapter:
@@ -112,7 +133,7 @@ class EntryAdapter:
 
     def _available_collation(self, match: re.Match[bytes]) -> bytes:
         name = self._toc.text(match[1])
-        if not name or name in self._collations:
+        if not name or split_identifiers(name)[0] in self._collations:
             return match[0]
         warning = MISSING_COLLATION.format(name=name)
         if warning not in self._warnings:

@@ -108,6 +108,12 @@ class Toc:
     def encode(self, text: str) -> bytes:
         return text.encode(self.codec, errors="replace")
 
+    def standard_strings(self, statement: str) -> str:
+        """Return a statement for a session with ``standard_conforming_strings``, which the dump may have turned off."""
+        if not any(entry.kind == "STDSTRINGS" and b"'off'" in entry.definition for entry in self.setup):
+            return statement
+        return _TOKEN.sub(lambda token: token[0].replace("\\\\", "\\") if token[0][0] == "'" else token[0], statement)
+
     def name(self, entry: TocEntry) -> tuple[str, ...]:
         """Return the entry's schema and name, unquoted."""
         return self.text(entry.schema), self.text(entry.tag)

@@ -26,6 +26,9 @@ select extension from dependent where classid = 'pg_class'::regclass
        select d.oid from pg_attrdef d join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
         where attgenerated <> '')
  group by 1 order by 1"""
+_SCHEMAS = """
+select distinct nspname from pg_extension join pg_namespace n on n.oid = extnamespace
+ where nspname <> 'pg_catalog' order by 1"""
 _MEMBER_TABLES = """
 select c.oid::regclass::text, extname from pg_class c
   join pg_depend on (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')
@@ -33,8 +36,9 @@ select c.oid::regclass::text, extname from pg_class c
 
 
 def read_extension_facts(session: SqlSession) -> dict[str, Any]:
-    """Return the extensions that tables need (``needed_for_rows``), and the extension of each of their ``tables``."""
+    """Return the extensions' ``schemas``, the extension of each of their ``tables``, and those ``needed_for_rows``."""
     return {
+        "schemas": [name for (name,) in session.execute(_SCHEMAS)],
         "needed_for_rows": [name for (name,) in session.execute(_NEEDED_FOR_ROWS)],
         "tables": {table: extension for table, extension in session.execute(_MEMBER_TABLES)},  # noqa: C416 - rows
     }

@@ -84,6 +84,7 @@ select format('%I.%I', n.nspname, c.relname), {{columns}}, c.oid::int8, pg_get_u
  order by 1"""  # noqa: S608 - constants
 _VIEWS = _RELATIONS.format(columns="'v.*'::text", condition="c.relkind = 'm' and c.relispopulated")
 # Only a function that is not written in C can be replaced, or read settings and tables while it claims to be immutable.
+# A text search configuration or dictionary can be altered, too.
 _TABLES_WITH_GENERATED_COLUMNS = _RELATIONS.format(
     columns="""(select string_agg(quote_ident(attname), ', ' order by attname) from pg_attribute
                  where attrelid = c.oid and attgenerated = 's')""",
@@ -91,7 +92,11 @@ _TABLES_WITH_GENERATED_COLUMNS = _RELATIONS.format(
         select adrelid from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum),
                regexp_matches(adbin::text, ':(?:op)?funcid (\\d+)', 'g') as call
           join pg_proc p on p.oid = call[1]::oid join pg_language l on l.oid = prolang
-         where attgenerated = 's' and p.oid > 16383 and lanname not in ('c', 'internal'))""",
+         where attgenerated = 's' and p.oid > 16383 and lanname not in ('c', 'internal')
+        union select adrelid from pg_attrdef d join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
+          join pg_depend on (classid, objid) in ((d.tableoid, d.oid), ('pg_class'::regclass::oid, adrelid))
+         where attgenerated = 's' and refobjid > 16383
+           and refclassid in ('pg_ts_config'::regclass, 'pg_ts_dict'::regclass))""",
 )
 # format() uses output functions, which only a superuser can define; a cast to text could be the owner's.
 _DIGEST = """select format('%s rows, checksum %s', count(*),
@@ -203,12 +208,10 @@ def compare_restored(
 def compare_computed(session: SqlSession, details: SourceDetails) -> list[str]:
     """Return warnings about restored materialized views and generated columns. Call ``compare_restored`` first."""
     views, tables = (details["fingerprint"].get(key, {}) for key in ("materialized_views", "generated_columns"))
-    label = "generated columns of {name}"
+    label, causes = "generated columns of {name}", "a function or a text search configuration changed"
     return [
         *_compare_computed(session, details, views, _VIEWS, label="materialized view {name}", causes="it was stale"),
-        *_compare_computed(
-            session, details, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes="a function changed"
-        ),
+        *_compare_computed(session, details, tables, _TABLES_WITH_GENERATED_COLUMNS, label=label, causes=causes),
     ]
 
 
@@ -373,7 +376,7 @@ def _compare_computed(
         if actual != (original := _sum_digests(recorded)):
             warnings.append(
                 f"{what}: computed again, with other contents ({actual[0]} rows, had {original[0]} rows):"
-                f" {causes}, or they depend on the time or on a session's settings"
+                f" {causes}, or they depend on the time, the database's name or a session's settings"
             )
     return warnings
 

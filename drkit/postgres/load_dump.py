@@ -24,6 +24,7 @@ from drkit.postgres.dump_format import (
     statement_entry,
 )
 from drkit.postgres.refused_rows import (
+    NOT_VALID,
     RowObstacle,
     add_not_valid,
     load_accepted_rows,
@@ -31,11 +32,12 @@ from drkit.postgres.refused_rows import (
     restore_obstacle,
 )
 from drkit.postgres.roles import split_statements
+from drkit.postgres.schema_privileges import EarlyGrants, prepare_public_schema
 from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
 from drkit.postgres.system_catalog import count_free_connections
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from drkit.common.source_details import SourceDetails
     from drkit.postgres.dump_format import TocEntry
@@ -48,6 +50,8 @@ _PRIVILEGES = ("ACL", "DEFAULT ACL")
 _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
+_NOT_POPULATED = "has not been populated"
+_DENIED = "permission denied"
 _CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
@@ -95,6 +99,18 @@ def _is_event_trigger(entry: TocEntry) -> bool:
     return is_label or entry.kind == "EVENT TRIGGER"
 
 
+def _violates_domain(error: RestoreError) -> bool:
+    return error.reason.startswith("value for domain ")
+
+
+def _reads_empty_view(error: RestoreError) -> bool:
+    return error.reason.endswith(_NOT_POPULATED)
+
+
+def _names_missing_relation(error: RestoreError) -> bool:
+    return error.is_bad_input and _MISSING_RELATION.fullmatch(error.reason) is not None
+
+
 class DumpLoad:
     """One load of a dump into an empty database. Failures of the server raise ``RestoreFailed``.
 
@@ -112,6 +128,7 @@ class DumpLoad:
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         if session.execute("select 1 from pg_default_acl").fetchall():
             self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
+        self._early_grants = EarlyGrants(session, dump.toc, details["properties"]["owner"])
         self._early_ids: set[int] = set()
 
     def try_in_transaction(self) -> bool:
@@ -120,6 +137,7 @@ class DumpLoad:
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
+        prepare_public_schema(self._session)
         entries = [self._adapt(entry) for entry in sorted(self._toc.entries, key=_is_event_trigger)]
         entries.append(statement_entry(self._toc, 1, extensions.require_tables_statement(self._details)))
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
@@ -131,12 +149,14 @@ class DumpLoad:
 
     def create_tables(self) -> None:
         """Restore everything that precedes the rows."""
+        prepare_public_schema(self._session)
         # An administrator may have prepared a schema for extensions.
         prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
         errors = self._run([entry for entry in entries if entry.id not in skipped])
-        errors = self._replace_missing_locales(self._repeat_with_path(errors))
+        self._early_grants.grant()
+        errors = self._replace_missing_locales(self._repeat_with_path(self._repeat_if_denied(errors)))
         for generated in (False, True):
             errors = self._recreate_refused_tables(errors, generated=generated)
         self._report(errors)
@@ -150,12 +170,17 @@ class DumpLoad:
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
         if self._dump.is_directory:
             data = self._run_in_parallel(data, (TABLE_DATA,), jobs)
-        errors = self._reload_refused_rows([*self._run(data), *self._run(late)])
+        # A domain's check may read a table that is loaded later, and cannot be added again if an array uses the domain.
+        errors = self._repeat_early([*self._run(data), *self._run(late)], _violates_domain)
+        errors = self._reload_refused_rows(errors)
         self._report(self._load_accepted_rows(self._reload_after_indexes(errors)))
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
         errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
-        self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
+        errors = self._repeat_with_path(self._repeat_if_denied(errors))
+        self._report(self._split_refused_grants(self._refresh_refused_views(errors)))
+        self._validate_early_constraints()
+        self._early_grants.revoke_lent()
         self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
 
     def drop_objects(self, *, since: int) -> None:
@@ -234,6 +259,25 @@ class DumpLoad:
             error for error in others if not error.statement or try_statement(self._session, error.statement)
         ]
 
+    def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
+        """Repeat the entries that ran too early, and return the remaining errors."""
+        early = [error for error in errors if error.entry_id and is_early(error)]
+        remaining = self._run([entry for error in early if (entry := self._entry(error))])
+        return [*(error for error in errors if error not in early), *remaining]
+
+    def _repeat_if_denied(self, errors: list[RestoreError]) -> list[RestoreError]:
+        """Repeat refused entries if one needed a privilege, which may have been granted since."""
+        if not any(error.reason.startswith(_DENIED) for error in errors):
+            return errors
+        return self._repeat([entry for error in errors if (entry := self._entry(error))], errors)
+
+    def _validate_early_constraints(self) -> None:
+        """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
+        for item in list(self.result.refused):
+            was_early = _NOT_POPULATED in item.reason or item.reason.startswith(_DENIED)
+            if was_early and item.reason.endswith(NOT_VALID) and not try_statement(self._session, item.statement):
+                self.result.refused.remove(item)
+
     def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Repeat refused entries with their owner's search path, and return the remaining errors.
 
@@ -268,7 +312,7 @@ class DumpLoad:
         for entry in filter(None, map(self._entry, errors)):
             definition, statements = split_expressions(self._toc.text(entry.definition), generated=generated)
             entries.append(replace(entry, definition=self._toc.encode(definition)) if statements else entry)
-            expressions += [(entry, name, statement) for name, statement in statements.items()]
+            expressions += [(entry, name, self._toc.standard_strings(text)) for name, text in statements.items()]
         if not any(not generated or name.startswith(GENERATED_VALUES) for _, name, _ in expressions):
             return errors
         remaining = self._repeat(entries, errors)
@@ -283,11 +327,10 @@ class DumpLoad:
     def _refresh_refused_views(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Repeat what ran too early: pg_dump does not see that a function reads a materialized view."""
         while True:
-            early = [error for error in errors if error.entry_id and error.reason.endswith("has not been populated")]
-            remaining = self._run([entry for error in early if (entry := self._entry(error))])
-            errors = [*(error for error in errors if error not in early), *remaining]
-            if len(remaining) >= len(early):
-                return errors
+            remaining = self._repeat_early(errors, _reads_empty_view)
+            if len(remaining) >= len(errors):
+                return remaining
+            errors = remaining
 
     def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
         if failure := restore_obstacle(self._session, obstacle, self._adapter.settings(entry)):
@@ -321,13 +364,11 @@ class DumpLoad:
 
     def _reload_after_indexes(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Repeat the tables whose regclass values name an index, and return the remaining errors."""
-        early = [error for error in errors if error.is_bad_input and _MISSING_RELATION.fullmatch(error.reason)]
-        if not early:
+        if not any(map(_names_missing_relation, errors)):
             return errors
         indexes = [entry for entry in self._section(POST_DATA) if entry.kind in ("INDEX", "CONSTRAINT")]
         self._early_ids = {entry.id for entry in indexes} - {error.entry_id for error in self._run(indexes)}
-        remaining = self._run([entry for error in early if (entry := self._entry(error))])
-        return [*(error for error in errors if error not in early), *remaining]
+        return self._repeat_early(errors, _names_missing_relation)
 
     def _load_accepted_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
         """Load refused tables without the rows that PostgreSQL rejects, and return the remaining errors."""
@@ -392,8 +433,9 @@ class DumpLoad:
         if entry.kind == TABLE_DATA:
             statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
-            validation = add_not_valid(self._session, self._toc.text(entry.definition).strip())
-            reason, statement = (f"{reason} (added as NOT VALID)", validation) if validation else (reason, statement)
+            definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())
+            validation = add_not_valid(self._session, definition)
+            reason, statement = (f"{reason} {NOT_VALID}", validation) if validation else (reason, statement)
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"
         if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view

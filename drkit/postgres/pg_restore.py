@@ -47,9 +47,15 @@ _ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
 _ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
 _MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
 _SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
-_BAD_INPUT = re.compile(r"invalid byte sequence|has no equivalent in|no partition of|COPY .*, line \d+, column ")
+_BAD_INPUT = re.compile(
+    r"invalid byte sequence|has no equivalent in|no partition of|row is too big|COPY .*, line \d+, column "
+)
 _COMPLETED = "errors ignored on restore"
-_ERROR_START = r"^pg_restore: error: [^:\n]*: "
+_ERROR_START = (
+    r"^pg_restore: error: [^:\n]*: "
+    r"(?!ERROR:.*\n(?:(?:DETAIL|HINT):.*\n)*CONTEXT:  (?:remote SQL command|PL/pgSQL function .* at RAISE$))"
+)
+"""Excludes the errors that a foreign server or a function of the database raised, whatever their text."""
 _CONTENTION = re.compile(
     _ERROR_START + r"ERROR:  (deadlock detected|out of shared memory|could not (serialize access|obtain lock)"
     r"|tuple concurrently)",

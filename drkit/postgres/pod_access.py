@@ -167,7 +167,9 @@ class PodDatabase:
 
     def globals(self) -> Globals:
         """Dump the server's roles, including password hashes."""
-        argv = self._client_command("pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password")
+        argv = self._client_command(
+            "pg_dumpall", "--globals-only", "--no-tablespaces", "--no-password", PGDATESTYLE="ISO"
+        )
         with self._execute(argv) as running:
             script = bytearray()
             while block := os.read(running.fileno(), _BLOCK):

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from drkit.postgres.sql_session import SqlSession
 
 
+NOT_VALID = "(added as NOT VALID)"
 _END_MARKER = b"\\."
 _BATCH_BYTES = 16 * 1024**2
 _ROW_OVERHEAD_BYTES = 40
@@ -114,7 +115,7 @@ def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: s
     if obstacle.comment:
         try_statement(session, obstacle.comment)
     if validation:
-        return f"{reason} (added as NOT VALID)", validation
+        return f"{reason} {NOT_VALID}", validation
     return (reason, obstacle.add) if reason else None
 
 

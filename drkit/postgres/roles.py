@@ -1,4 +1,7 @@
-"""Dump a server's roles with pg_dumpall, and restore them without changing existing roles."""
+"""Dump a server's roles with pg_dumpall, and restore the missing ones.
+
+An existing role keeps its attributes, password and settings. It only joins the groups that the restore creates.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from drkit.postgres.connection import libpq_environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from collections.abc import Set as AbstractSet
     from pathlib import Path
 
     from drkit.postgres.connection import Dsn
@@ -24,6 +28,9 @@ _TIMEOUT_SECONDS = 120.0
 _IDENTIFIER = r'("(?:[^"]|"")+"|[a-z_][a-z0-9_$]*)'
 _ROLE_STATEMENT = re.compile(rf"\s*(?:CREATE|ALTER|COMMENT ON) (?:ROLE|USER) {_IDENTIFIER}(?P<rest>[\s\S]*)")
 _MEMBERSHIP = re.compile(rf"\s*GRANT {_IDENTIFIER} TO {_IDENTIFIER}(?P<rest>[\s\S]*)")
+_PARAMETER_GRANT = re.compile(rf"\s*GRANT [A-Z, ]+ ON PARAMETER {_IDENTIFIER} TO {_IDENTIFIER}")
+_CREATOR_OPTIONS = " WITH ADMIN OPTION, INHERIT FALSE, SET FALSE"
+"""Since version 16, the user who creates a role gets this membership, and cannot grant it again."""
 _GRANTED_BY = re.compile(rf"\s+GRANTED BY {_IDENTIFIER}\s*$")
 _DEFAULT_ATTRIBUTE = re.compile(r" NO(SUPERUSER|CREATEROLE|CREATEDB|REPLICATION|BYPASSRLS)\b")
 """A new role has these anyway, and PostgreSQL lets only a role with the attribute mention it."""
@@ -57,6 +64,7 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         f"--database=dbname={_quote_conninfo(dsn.database)}",
     ]
     with libpq_environment(dsn) as (env, fds):
+        env["PGDATESTYLE"] = "ISO"  # unlike pg_dump, pg_dumpall prints VALID UNTIL in the database's style
         result = process.run(base, deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
         if result.status == 0:
             return Globals(result.stdout, passwords=True)
@@ -122,7 +130,7 @@ def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[st
 
     Args:
         sql: the output of ``pg_dumpall --globals-only``.
-        existing: the target's roles, which are never changed.
+        existing: the target's roles.
         only: if given, create no roles but these.
     """
     present = set(existing)
@@ -142,11 +150,23 @@ def missing_role_statements(sql: str, existing: Iterable[str], only: Iterable[st
             rest = definition["rest"]
             rest = _DEFAULT_ATTRIBUTE.sub("", rest) if rest.startswith(" WITH ") else rest
             selected.append(statement[: definition.start("rest")] + rest)
-        membership = _MEMBERSHIP.match(statement)
-        if membership and _unquote(membership[2]) in missing and _unquote(membership[1]) in present | missing:
+        if _is_grant_of_missing_role(statement, missing, present):
             # The original grantor may not exist, so the restoring user becomes the grantor.
             selected.append(_GRANTED_BY.sub("", statement))
     return selected
+
+
+def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present: AbstractSet[str]) -> bool:
+    """Return whether a statement grants something to a missing role, or a missing role to a present one."""
+    if parameter := _PARAMETER_GRANT.match(statement):
+        return _unquote(parameter[2]) in missing
+    membership = _MEMBERSHIP.match(statement)
+    if membership is None:
+        return False
+    group, member = _unquote(membership[1]), _unquote(membership[2])
+    if member in missing:
+        return group in present or group in missing
+    return member in present and group in missing and not membership["rest"].startswith(_CREATOR_OPTIONS)
 
 
 def created_roles(statements_to_run: Iterable[str]) -> list[str]:

@@ -81,10 +81,12 @@ def owner_settings(details: SourceDetails, *, owner: str, schema: str, parser: b
     settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
     merged = {**settings.get("", {}), **settings.get(owner, {})}
     path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
-    # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema.
+    # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema, and
+    # those of extensions.
+    path = ["pg_catalog", *path, schema, *details.get("extensions", {}).get("schemas", ())]  # absent from older backups
     return {
         **{name: value for name, value in merged.items() if parser or name not in PARSER_SETTINGS},
-        "search_path": ", ".join(quote_identifier(name) for name in ("pg_catalog", *path, schema) if name),
+        "search_path": ", ".join(quote_identifier(name) for name in path if name),
     }
 
 

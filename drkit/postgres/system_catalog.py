@@ -22,6 +22,13 @@ HAS_PLANNED_CODE = """(
 
 # Ordinary tables and partitions that belong to no extension. Keep in step with pg_dump's selectDumpableTable.
 _TABLES = f"""
+with recursive container (item, oid) as materialized (
+    select typbasetype, oid from pg_type union all select typelem, oid from pg_type
+    union all select atttypid, reltype from pg_attribute join pg_class c on c.oid = attrelid where attnum > 0
+), unchecked_type (oid) as (
+    select unnest('{{xml,regclass,regtype,regproc,regprocedure,regnamespace,regrole}}'::regtype[])::oid
+    union select container.oid from container join unchecked_type on item = unchecked_type.oid where container.oid <> 0
+)
 select format('%I.%I', n.nspname, c.relname), c.oid::int8,
        array(select attname::text from pg_attribute
               where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = '' order by attnum),
@@ -33,9 +40,8 @@ select format('%I.%I', n.nspname, c.relname), c.oid::int8,
                join pg_attribute p on p.attrelid = inhparent and p.attnotnull
                join pg_attribute a on a.attrelid = inhrelid and a.attname = p.attname and not a.attnotnull
               where inhrelid = c.oid order by 1),
-       array(select attname::text from pg_attribute join pg_type t on t.oid = atttypid
-              where attrelid = c.oid and attgenerated = '' and array[atttypid, typbasetype, typelem]::regtype[]
-                 && '{{xml,regclass,regtype,regproc,regprocedure,regnamespace,regrole}}' order by 1)
+       array(select attname::text from pg_attribute
+              where attrelid = c.oid and attgenerated = '' and atttypid in (table unchecked_type) order by 1)
   from pg_class c join pg_namespace n on n.oid = c.relnamespace
  where c.relkind = 'r' and c.relpersistence <> 't'
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
@@ -96,6 +102,8 @@ union select pg_describe_object(tableoid, oid, 0) || ' (in a system schema)' fro
            select from pg_depend where classid = o.tableoid and objid = o.oid and deptype in ('e', 'i'))
 union select format('the options of user mapping %I on server %I (hidden from this role)', usename, srvname)
   from pg_user_mappings where umoptions is null and not current_setting('is_superuser')::bool
+union select format('the initial privileges on schema %I (renamed from public)', nspname) from pg_namespace
+ where oid = 2200 and nspname <> 'public'
 union select format('subscription %I (needs a superuser)', subname) from pg_subscription
   join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
  order by 1"""
@@ -416,7 +424,15 @@ def _setting_statement(database: str, role: str | None, value: str) -> str:
     prefix = (
         f"alter database {database}" if role is None else f"alter role {quote_identifier(role)} in database {database}"
     )
-    return f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
+    statement = f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
+    if key not in ("session_preload_libraries", "local_preload_libraries"):
+        return statement
+    libraries = [item for item in items if item]
+    if key == "local_preload_libraries":  # any owner can set it, so a superuser must not load from another directory
+        libraries = [f"$libdir/plugins/{library.rpartition('/')[2]}" for library in libraries]
+    # PostgreSQL accepts any library here, and then refuses every connection if one is missing.
+    loads = "".join(f"load {quote_literal(library)}; " for library in libraries)
+    return f"do {quote_literal(f'begin {loads}{statement}; end')}"
 
 
 def parse_list_setting(text: str) -> list[str]:
@@ -429,4 +445,9 @@ def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> 
     """Describe the properties of a restored database that differ from the original."""
     compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
     changed = [name for name in compared if name in original and original[name] != current[name]]
-    return [f"{name} is {current[name]!r}, was {original[name]!r}" for name in changed]
+    differences = [f"{name} is {current[name]!r}, was {original[name]!r}" for name in changed if name != "settings"]
+    if "settings" in changed:  # their values may be secrets
+        pairs = _setting_pairs(original) ^ _setting_pairs(current)
+        names = {value.partition("=")[0] + (f" of role {role}" if role else "") for role, value in pairs}
+        differences.append(f"these settings differ: {', '.join(sorted(names))}")
+    return differences

@@ -15,7 +15,7 @@ from drkit.backup.verify_deep import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
 from drkit.lab import postgres as lab_postgres
-from drkit.postgres import programs
+from drkit.postgres import programs, roles
 from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
@@ -111,6 +111,12 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
         details = running.details()
     entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
     return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
+
+
+def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> None:
+    """Create the roles of the source that the backup needs."""
+    script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
+    load_and_verify.create_roles(backup.target(access).destination, script, backup.entry.details["roles"])
 
 
 @contextmanager

@@ -15,11 +15,20 @@ from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
 from drkit.lab import packages
-from drkit.postgres import programs, refused_rows, roles
+from drkit.postgres import programs, refused_rows
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
 from drkit.restore.databases import cnpg_clone, load_and_verify, target_database
-from tests.lab.dump_routes import NAME, ROUTES, CaseServer, assert_reported, back_up, start_server, verify_deep
+from tests.lab.dump_routes import (
+    NAME,
+    ROUTES,
+    CaseServer,
+    assert_reported,
+    back_up,
+    create_roles,
+    start_server,
+    verify_deep,
+)
 from tests.lab.waiting import until
 from tests.unit.drill.probes.standby import standby
 
@@ -27,7 +36,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
-    from tests.lab.dump_routes import CaseBackup
     from tests.lab.site import Site
 
 
@@ -84,11 +92,6 @@ def install_extension(source: CaseServer) -> Iterator[Callable[[str], Path]]:
     yield install
     control.unlink(missing_ok=True)
     script.unlink(missing_ok=True)
-
-
-def _create_roles(source: CaseServer, backup: CaseBackup, access: NetworkDatabase | PodDatabase) -> None:
-    script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
-    load_and_verify.create_roles(backup.target(access).destination, script, backup.entry.details["roles"])
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -195,7 +198,7 @@ def test_role_that_may_only_create_roles_restores_logins_and_privileges(
     backup, access = back_up(source.access(), tmp_path), target.access(user="shop")
     backup.entry.details["roles"].remove("absent")
     target.sql("alter role shop createdb createrole; grant pg_read_all_settings to shop with admin option", "postgres")
-    _create_roles(source, backup, access)
+    create_roles(source, backup, access)
     target.sql("alter role shop connection limit 4", "postgres")
     refused = backup.restore(access).refused
     assert [item.statement for item in refused] == ["GRANT SELECT ON TABLE public.a TO absent;"]

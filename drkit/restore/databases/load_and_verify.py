@@ -100,7 +100,7 @@ def create_roles(
             statements = roles.missing_role_statements(script, _list_roles(session), names)
             session.execute("begin")
             reasons = _try_statements(session, statements)
-            # The operator may be creating the same roles concurrently, and existing roles are never changed.
+            # The operator may be creating the same roles concurrently, and existing roles are not redefined.
             for _attempt in range(_ROLE_ATTEMPTS):
                 if _list_roles(session).isdisjoint(roles.created_roles(reasons)):
                     break
@@ -231,7 +231,7 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
             try:
                 _execute_in_encoding(statement, session, maintenance)
             except StatementFailed as error:
-                refused.append(str(error))
+                refused.append(error.reason)
         remaining = system_catalog.diff_properties(original, system_catalog.read_properties(session))
         wait_for_replicas(session)
     reasons = f" ({'; '.join(refused)})" if refused else ""

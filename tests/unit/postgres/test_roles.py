@@ -55,14 +55,24 @@ def test_missing_roles_are_created_and_existing_ones_unchanged() -> None:
     run = missing_role_statements(SCRIPT, ["postgres"])
     assert created_roles(run) == ["app", WEIRD]
     assert not any(statement.startswith(("CREATE ROLE postgres", "ALTER ROLE postgres")) for statement in run)
-    assert not any("TO postgres" in statement for statement in run)
     assert missing_role_statements(SCRIPT, ["postgres", "app", WEIRD]) == []
 
 
 def test_memberships_lose_their_grantor() -> None:
     """The grantor may not exist. Memberships in unknown roles are skipped."""
     grants = [statement for statement in missing_role_statements(SCRIPT, ["postgres"]) if statement.startswith("GRANT")]
-    assert grants == ['GRANT app TO "we""ird; role\nname" WITH ADMIN OPTION, INHERIT TRUE']
+    assert grants == ['GRANT app TO "we""ird; role\nname" WITH ADMIN OPTION, INHERIT TRUE', "GRANT app TO postgres"]
+
+
+def test_existing_roles_get_only_memberships_in_created_groups() -> None:
+    script = """CREATE ROLE readers; CREATE ROLE writers; CREATE ROLE app; GRANT writers TO app; GRANT readers TO app;
+        GRANT readers TO admin WITH ADMIN OPTION, INHERIT FALSE, SET FALSE GRANTED BY postgres;
+        GRANT SET ON PARAMETER jit TO app; GRANT SET ON PARAMETER "a.b" TO readers WITH GRANT OPTION;"""
+    assert missing_role_statements(script, ["admin", "app", "writers"]) == [
+        "CREATE ROLE readers",
+        "GRANT readers TO app",
+        'GRANT SET ON PARAMETER "a.b" TO readers WITH GRANT OPTION',
+    ]
 
 
 def test_per_database_settings_are_skipped() -> None:
@@ -93,7 +103,7 @@ def test_arbitrary_role_names_are_parsed(roles: list[str], data: st.DataObject) 
         for role in missing
         for verb, rest in (("CREATE", ""), ("ALTER", " WITH LOGIN"))
     ]
-    expected += [f"GRANT {_quoted(roles[0])} TO {_quoted(role)}" for role in missing if role != roles[0]]
+    expected += [f"GRANT {_quoted(roles[0])} TO {_quoted(role)}" for role in roles[1:] if {role, roles[0]} - existing]
     assert run == expected
 
 
