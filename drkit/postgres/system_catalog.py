@@ -41,7 +41,8 @@ select format('%I.%I', n.nspname, c.relname), c.oid::int8,
                join pg_attribute a on a.attrelid = inhrelid and a.attname = p.attname and not a.attnotnull
               where inhrelid = c.oid order by 1),
        array(select attname::text from pg_attribute
-              where attrelid = c.oid and attgenerated = '' and atttypid in (table unchecked_type) order by 1)
+              where attrelid = c.oid and attgenerated = ''
+                and atttypid = any (array(table unchecked_type intersect select atttypid from pg_attribute)) order by 1)
   from pg_class c join pg_namespace n on n.oid = c.relnamespace
  where c.relkind = 'r' and c.relpersistence <> 't'
    and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
