@@ -28,6 +28,7 @@ class SourceDetails(TypedDict, total=False):
     # database, and a datastore in PostgreSQL; see drkit.postgres.dump.DumpFacts
     fingerprint: dict[str, Any]
     extensions: dict[str, Any]
+    schemas: dict[str, dict[str, Any]]
     roles: list[str]
     owners: list[str]
     encoding: str

@@ -23,6 +23,7 @@ from drkit.postgres.database_access import LocalDumpProcess
 from drkit.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
 from drkit.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
 from drkit.postgres.programs import major_version
+from drkit.postgres.schema_privileges import read_schemas
 from drkit.postgres.source_settings import read_source_settings
 from drkit.postgres.sql_session import (
     DEADLOCK,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
     from drkit.postgres.database_access import DumpProcess, DumpSource
     from drkit.postgres.dump_format import Toc
+    from drkit.postgres.schema_privileges import Schemas
     from drkit.postgres.source_settings import SourceSettings
     from drkit.postgres.sql_session import ManagedSession, RowTotals, SqlSession
 
@@ -91,6 +93,7 @@ class DumpFacts:
     fingerprint: fingerprints.Fingerprint
     versions: dict[str, Any]
     extensions: dict[str, Any]
+    schemas: Schemas
     roles: list[str]
     owners: list[str]
     encoding: str
@@ -125,6 +128,7 @@ class DatabaseDump:
         self._sequences = system_catalog.list_sequences(session)
         self._roles = system_catalog.list_required_roles(session)
         self._owners = system_catalog.list_owners(session)
+        self._schemas = read_schemas(session)
         self._properties = system_catalog.read_properties(session)
         self._settings = read_source_settings(session)
         self._extensions = extensions.read_extension_facts(session)
@@ -170,6 +174,7 @@ class DatabaseDump:
             fingerprint=self._fingerprint,
             versions={"postgresql": server.version, "pg_dump": self._client_version, "extensions": server.extensions},
             extensions=self._extensions,
+            schemas=self._schemas,
             roles=self._roles,
             owners=self._owners,
             encoding=server.encoding,

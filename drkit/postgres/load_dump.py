@@ -32,7 +32,7 @@ from drkit.postgres.refused_rows import (
     restore_obstacle,
 )
 from drkit.postgres.roles import split_statements
-from drkit.postgres.schema_privileges import EarlyGrants, prepare_public_schema
+from drkit.postgres.schema_privileges import SchemaPrivileges
 from drkit.postgres.sql_session import quote_identifier, split_identifiers, try_statement
 from drkit.postgres.system_catalog import count_free_connections
 
@@ -52,7 +52,9 @@ _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _NOT_POPULATED = "has not been populated"
 _DENIED = "permission denied"
-_CREDENTIALS = re.compile(r"""\b(password"?|CONNECTION)\s+E?'(?:[^']|'')*'""", re.IGNORECASE)
+_CREDENTIALS = re.compile(
+    r"""\b(password"?|CONNECTION|^ALTER ROLE .* SET "[^"]*\.[^"]*" TO)\s+E?'(?:[^']|'')*'""", re.IGNORECASE
+)
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
 _DISABLED_SUBSCRIPTION = (
@@ -89,7 +91,7 @@ class LoadResult:
 
 
 def hide_credentials(statement: str) -> str:
-    """Remove passwords and connection strings from a statement that is shown to the user."""
+    """Remove passwords, connection strings and custom settings from a statement that is shown to the user."""
     return _CREDENTIALS.sub(r"\1 '…'", statement)
 
 
@@ -97,6 +99,10 @@ def _is_event_trigger(entry: TocEntry) -> bool:
     """Return whether the entry must come last. A trigger that is enabled ALWAYS fires even in a neutralized session."""
     is_label = entry.kind in ("COMMENT", "SECURITY LABEL") and entry.tag.startswith(b"EVENT TRIGGER ")
     return is_label or entry.kind == "EVENT TRIGGER"
+
+
+def _is_denied(error: RestoreError) -> bool:
+    return error.reason.startswith(_DENIED)
 
 
 def _violates_domain(error: RestoreError) -> bool:
@@ -128,7 +134,7 @@ class DumpLoad:
         self._adapter = EntryAdapter(dump.toc, session, details, self.result.warnings)
         if session.execute("select 1 from pg_default_acl").fetchall():
             self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
-        self._early_grants = EarlyGrants(session, dump.toc, details["properties"]["owner"])
+        self._schemas = SchemaPrivileges(session, dump.toc, details)
         self._early_ids: set[int] = set()
 
     def try_in_transaction(self) -> bool:
@@ -137,7 +143,7 @@ class DumpLoad:
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
-        prepare_public_schema(self._session)
+        self._schemas.prepare()
         entries = [self._adapt(entry) for entry in sorted(self._toc.entries, key=_is_event_trigger)]
         entries.append(statement_entry(self._toc, 1, extensions.require_tables_statement(self._details)))
         status, stderr = self._dump.run(self._program, entries, "--single-transaction")
@@ -145,18 +151,22 @@ class DumpLoad:
             raise pg_restore.restore_error(status, stderr)
         if status == 0:
             self._report_differences()
+            self.result.warnings += self._schemas.finish()
         return status == 0
 
     def create_tables(self) -> None:
         """Restore everything that precedes the rows."""
-        prepare_public_schema(self._session)
+        self._schemas.prepare()
         # An administrator may have prepared a schema for extensions.
         prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
         entries = self._section(PRE_DATA)
         skipped = {entry.id for entry in entries if entry.kind == "SCHEMA" and self._toc.text(entry.tag) in prepared}
         errors = self._run([entry for entry in entries if entry.id not in skipped])
-        self._early_grants.grant()
-        errors = self._replace_missing_locales(self._repeat_with_path(self._repeat_if_denied(errors)))
+        self._schemas.grant_early()
+        if any(map(_is_denied, errors)):
+            with self._schemas.lend_to_owners():
+                errors = self._repeat_all(errors)
+        errors = self._replace_missing_locales(self._repeat_with_path(errors))
         for generated in (False, True):
             errors = self._recreate_refused_tables(errors, generated=generated)
         self._report(errors)
@@ -177,10 +187,11 @@ class DumpLoad:
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
         errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
-        errors = self._repeat_with_path(self._repeat_if_denied(errors))
-        self._report(self._split_refused_grants(self._refresh_refused_views(errors)))
+        if any(map(_is_denied, errors)):  # an index may need a privilege that has been granted since
+            errors = self._repeat_all(errors)
+        self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
         self._validate_early_constraints()
-        self._early_grants.revoke_lent()
+        self.result.warnings += self._schemas.finish()
         self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
 
     def drop_objects(self, *, since: int) -> None:
@@ -189,6 +200,7 @@ class DumpLoad:
         Args:
             since: a transaction id from before the load. Older rows in the tables of extensions stay too.
         """
+        self._schemas.revoke_lent()
         for entry in reversed(self._toc.entries):
             statement = self._toc.text(entry.drop).strip()
             if statement.startswith("DROP ") and entry.kind not in ("DATABASE", "EXTENSION"):
@@ -215,6 +227,9 @@ class DumpLoad:
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         if not entries:
             return []
+        if all(entry.has_data for entry in entries):  # repeated ones come in any order, but a stream cannot go back
+            positions = {number: position for position, number in enumerate(self._entries)}
+            entries = sorted(entries, key=lambda entry: positions[entry.id])
         status, stderr = self._dump.run(self._program, [self._adapt(entry) for entry in entries])
         pg_restore.require_completed(status, stderr)
         return pg_restore.parse_errors(stderr)
@@ -265,10 +280,7 @@ class DumpLoad:
         remaining = self._run([entry for error in early if (entry := self._entry(error))])
         return [*(error for error in errors if error not in early), *remaining]
 
-    def _repeat_if_denied(self, errors: list[RestoreError]) -> list[RestoreError]:
-        """Repeat refused entries if one needed a privilege, which may have been granted since."""
-        if not any(error.reason.startswith(_DENIED) for error in errors):
-            return errors
+    def _repeat_all(self, errors: list[RestoreError]) -> list[RestoreError]:
         return self._repeat([entry for error in errors if (entry := self._entry(error))], errors)
 
     def _validate_early_constraints(self) -> None:

@@ -16,7 +16,7 @@ from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
     from collections.abc import Set as AbstractSet
     from pathlib import Path
 
@@ -167,6 +167,25 @@ def _is_grant_of_missing_role(statement: str, missing: AbstractSet[str], present
     if member in missing:
         return group in present or group in missing
     return member in present and group in missing and not membership["rest"].startswith(_CREATOR_OPTIONS)
+
+
+def preloaded_libraries(statement: str) -> list[str]:
+    """Return the libraries that a statement of the script makes a role's sessions load."""
+    match = _ROLE_STATEMENT.match(statement)
+    if match is None or not match["rest"].startswith(" SET session_preload_libraries TO "):
+        return []
+    return re.findall(r"'([^']*)'", match["rest"])
+
+
+def describe_joined_groups(statements_to_run: Sequence[str]) -> list[str]:
+    """Return a warning for each membership that the statements give to a role which they do not create."""
+    created = set(created_roles(statements_to_run))
+    memberships = (match for text in statements_to_run if (match := _MEMBERSHIP.match(text)))
+    return [
+        f"the existing role {match[2]} is now a member of the new role {match[1]}, as on the source"
+        for match in memberships
+        if _unquote(match[2]) not in created
+    ]
 
 
 def created_roles(statements_to_run: Iterable[str]) -> list[str]:

@@ -10,7 +10,7 @@ from drkit.postgres.extensions import installed_versions
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from drkit.postgres.sql_session import SqlSession
 
@@ -73,6 +73,7 @@ select * from (
     from pg_catalog.pg_class c join space s on s.oid = c.relnamespace
    where c.relkind in ('r', 'p', 'S', 'v', 'm', 'f', 'c')
      and ('pg_catalog.pg_class'::regclass, c.oid) not in (select classid, objid from member)
+     and ('pg_catalog.pg_type'::regclass, c.reltype) not in (select classid, objid from member)
   union all
   select 'function', pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(p.proname)
     from pg_catalog.pg_proc p join space s on s.oid = p.pronamespace
@@ -103,8 +104,6 @@ union select pg_describe_object(tableoid, oid, 0) || ' (in a system schema)' fro
            select from pg_depend where classid = o.tableoid and objid = o.oid and deptype in ('e', 'i'))
 union select format('the options of user mapping %I on server %I (hidden from this role)', usename, srvname)
   from pg_user_mappings where umoptions is null and not current_setting('is_superuser')::bool
-union select format('the initial privileges on schema %I (renamed from public)', nspname) from pg_namespace
- where oid = 2200 and nspname <> 'public'
 union select format('subscription %I (needs a superuser)', subname) from pg_subscription
   join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
  order by 1"""
@@ -428,12 +427,19 @@ def _setting_statement(database: str, role: str | None, value: str) -> str:
     statement = f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
     if key not in ("session_preload_libraries", "local_preload_libraries"):
         return statement
-    libraries = [item for item in items if item]
     if key == "local_preload_libraries":  # any owner can set it, so a superuser must not load from another directory
-        libraries = [f"$libdir/plugins/{library.rpartition('/')[2]}" for library in libraries]
-    # PostgreSQL accepts any library here, and then refuses every connection if one is missing.
-    loads = "".join(f"load {quote_literal(library)}; " for library in libraries)
-    return f"do {quote_literal(f'begin {loads}{statement}; end')}"
+        items = [f"$libdir/plugins/{item.rpartition('/')[2]}" for item in items if item]
+    return if_libraries_load(items, statement)
+
+
+def if_libraries_load(libraries: Iterable[str], statement: str) -> str:
+    """Return a statement that runs another one only if the libraries can be loaded, or if the user may not try that.
+
+    PostgreSQL accepts any library in a setting, and then refuses every connection if one is missing.
+    """
+    loads = "".join(f"load {quote_literal(library)}; " for library in libraries if library)
+    body = f"begin begin {loads}exception when insufficient_privilege then null; end; {statement}; end"
+    return f"do {quote_literal(body)}"
 
 
 def parse_list_setting(text: str) -> list[str]:

@@ -113,10 +113,13 @@ def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBacku
     return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
 
 
-def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> None:
-    """Create the roles of the source that the backup needs."""
+def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list[str]:
+    """Create the roles of the source that the backup needs, and return the warnings."""
+    warnings: list[str] = []
     script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
-    load_and_verify.create_roles(backup.target(access).destination, script, backup.entry.details["roles"])
+    destination = backup.target(access).destination
+    load_and_verify.create_roles(destination, script, backup.entry.details["roles"], warn=warnings.append)
+    return warnings
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.common.errors import RestoreFailed
 from drkit.postgres import roles
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
@@ -16,6 +17,8 @@ from tests.lab.dump_routes import NAME, CaseServer, assert_reported, back_up, cr
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
+
+    from drkit.postgres.load_dump import RefusedObject
 
 
 SCHEMAS = "select nspname, nspowner::regrole::text, nspacl::text from pg_namespace where nspname !~ '^pg_' order by 1"
@@ -50,7 +53,7 @@ def test_existing_login_joins_its_group(source: CaseServer, target: CaseServer, 
     source.create("""create role writers role shop; create table invoice (); grant all on invoice to writers;
         grant set on parameter session_replication_role to writers""")
     backup = back_up(source.access(), tmp_path)
-    create_roles(source, backup, target.access())
+    assert_reported(create_roles(source, backup, target.access()), ["shop is now a member of the new role writers"])
     assert backup.restore(target.access()).refused == []
     with closing(target.access(user="shop").connect()) as session:
         session.execute("set session_replication_role = replica; insert into public.invoice default values")
@@ -75,14 +78,19 @@ def test_administrator_who_is_no_superuser_restores_the_owners(
     source: CaseServer, target: CaseServer, tmp_path: Path
 ) -> None:
     for server in (source, target):
-        server.sql("create role admin login createdb password 'admin-password' in role shop", "postgres")
+        server.sql("create role etl; create role admin login createdb in role shop, etl", "postgres")
+        server.sql("alter role admin password 'admin-password'", "postgres")
     source.create(
-        """create schema shared authorization admin; grant all on schema shared to shop; set role shop;
+        f"""create table feed (); alter table feed owner to etl; grant connect on database {NAME} to admin;
+        create schema shared authorization admin; grant all on schema shared to shop; set role shop;
         create table invoice (id serial primary key); create table shared.note ()""",
         "owner shop",
     )
-    assert back_up(source.access(), tmp_path).restore(target.access(user="admin")).refused == []
-    assert target.sql("select tableowner from pg_tables where tablename in ('invoice', 'note')") == [("shop",)] * 2
+    backup, access = back_up(source.access(), tmp_path), target.access(user="admin")
+    assert backup.restore(access).refused == []
+    assert load_and_verify.restore_properties(backup.target(access)) == []
+    owners = "select tableowner from pg_tables where tablename in ('feed', 'invoice', 'note') order by tablename"
+    assert target.sql(owners) == [("etl",), ("shop",), ("shop",)]
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
@@ -97,9 +105,70 @@ def test_target_was_emptied_by_dropping_public(
     assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
 
 
-def test_backup_warns_that_a_renamed_public_loses_its_privileges(source: CaseServer, tmp_path: Path) -> None:
-    source.create("alter schema public rename to sales")
-    assert_reported(back_up(source.access(), tmp_path).entry.details["warnings"], ["privileges on schema sales"])
+@pytest.mark.parametrize(
+    ("script", "prepared"),
+    [
+        ("drop schema public", "drop schema public"),
+        ("alter schema public rename to sales", "drop schema public"),
+        ("", "drop schema public; create schema public; grant all on schema public to current_user"),
+        (
+            "create schema sales authorization shop; create extension dblink schema sales",
+            "create schema sales; create extension dblink schema sales",
+        ),
+    ],
+    ids=["absent", "renamed", "recreated with a grant", "prepared for an extension with a composite type"],
+)
+def test_schemas_that_the_dump_does_not_create(
+    source: CaseServer, target: CaseServer, tmp_path: Path, script: str, prepared: str
+) -> None:
+    source.create(script)
+    target.create(prepared)
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert (result.refused, result.warnings) == ([], [])
+    assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
+
+
+def test_schema_that_the_user_cannot_change_is_reported(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    """PostgreSQL ignores the REVOKE of a user who is not the owner, without an error."""
+    source.create("revoke all on schema public from public; grant all on schema public to shop")
+    target.create("grant all on schema public to shop")
+    result = back_up(source.access(), tmp_path).restore(target.access(user="shop"))
+    assert_reported(result.warnings, ["existing schema public has .*USAGE to PUBLIC.*; it had"])
+
+
+def test_failed_load_revokes_what_it_has_lent(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create table part as select 0 as size", "owner shop")
+    source.sql("create materialized view ratio as select 1 / (size + 1) from part; update part set size = -1")
+    target.create()
+    before = target.sql(SCHEMAS)
+    with pytest.raises(RestoreFailed, match="division by zero"):
+        back_up(source.access(), tmp_path).load(target.access(), strict=True)
+    assert target.sql(SCHEMAS) == before
+
+
+def test_definer_function_is_never_open_during_the_load(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    """A generated column records the privilege at the time that the rows are loaded."""
+    source.create("""create schema api; grant usage on schema api to shop;
+        create function api.token() returns text security definer return 'secret';
+        revoke all on function api.token from public;
+        create function is_open() returns bool immutable
+            return has_function_privilege('shop', 'api.token()', 'execute');
+        create table probe (was_open bool generated always as (is_open()) stored); insert into probe default values""")
+    back_up(source.access(), tmp_path).restore(target.access())
+    assert target.sql("table probe") == [(False,)]
+
+
+def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
+    script = """CREATE ROLE api; ALTER ROLE api SET session_preload_libraries TO 'auto_explain', 'absent';
+        ALTER ROLE api SET "plpgsql.variable_conflict" TO 'very-secret';
+        CREATE ROLE traced; ALTER ROLE traced SET session_preload_libraries TO 'auto_explain';"""
+    refused: list[RefusedObject] = []
+    load_and_verify.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), script, None, refused.append)
+    assert [item.statement for item in refused] == [
+        "ALTER ROLE api SET session_preload_libraries TO 'auto_explain', 'absent';",
+        """ALTER ROLE api SET "plpgsql.variable_conflict" TO '…';""",
+    ]
+    assert target.sql("select rolname from pg_roles where rolconfig is not null", "postgres") == [("traced",)]
 
 
 @pytest.mark.parametrize(

@@ -118,11 +118,11 @@ class DatabaseRestore:
             return {}
         source = self._source(call.step)
         text = read_globals(self._vaults[source.vault], source)
-        created = [
-            load_and_verify.create_roles(server, text, None if all_roles else needed, _on_refusal(call, self._plan))
-            for server in servers.values()
-        ]
-        return {"roles_created": [role for names in created for role in names]}
+        only, on_refusal = None if all_roles else needed, _on_refusal(call, self._plan)
+        created = []
+        for server in servers.values():
+            created += load_and_verify.create_roles(server, text, only, on_refusal, call.warn)
+        return {"roles_created": created}
 
     def _create(self, call: StepCall) -> None:
         for difference in load_and_verify.create_database(self._target_database(call.step)):
@@ -239,9 +239,8 @@ class PodDatabaseSteps:
         source = self._context.sources[call.step.details.source]
         text = read_globals(self._context.vaults[source.vault], source)
         server = self._destination(call, call.step.details_as(RolesDetails).cluster, "postgres")
-        return {
-            "roles_created": load_and_verify.create_roles(server, text, None, _on_refusal(call, self._context.plan))
-        }
+        on_refusal = _on_refusal(call, self._context.plan)
+        return {"roles_created": load_and_verify.create_roles(server, text, None, on_refusal, call.warn)}
 
     def _create(self, call: StepCall) -> None:
         database = self._target_database(call)

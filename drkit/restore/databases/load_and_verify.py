@@ -87,11 +87,13 @@ def create_roles(
     script: str,
     only: Iterable[str] | None,
     on_refusal: Callable[[RefusedObject], None] | None = None,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> list[str]:
     """Create the missing roles of a globals script and return their names.
 
     Args:
         on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
+        warn: receives a message for each group that an existing role has joined.
     """
     names = None if only is None else set(only)
 
@@ -114,13 +116,15 @@ def create_roles(
             _require_complete(server, refused, strict=on_refusal is None)
             session.execute("commit")
             wait_for_replicas(session)
-        return roles.created_roles(statement for statement in statements if statement not in reasons), refused
+        return [statement for statement in statements if statement not in reasons], refused
 
-    created, refused = retry_on_failover(destination, step)
+    executed, refused = retry_on_failover(destination, step)
+    for warning in roles.describe_joined_groups(executed):
+        warn(warning)
     if on_refusal is not None:
         for item in refused:
             on_refusal(item)
-    return created
+    return roles.created_roles(executed)
 
 
 def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
@@ -128,7 +132,9 @@ def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str,
     reasons = {}
     for statement in statements:
         session.execute("savepoint statement")
-        if reason := try_statement(session, statement):
+        libraries = roles.preloaded_libraries(statement)
+        guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
+        if reason := try_statement(session, guarded):
             reasons[statement] = reason
             session.execute("rollback to statement")
         session.execute("release statement")
@@ -226,6 +232,8 @@ def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resum
         statements = system_catalog.property_statements(name, original, current, resumed=resumed)
         if current["owner"] == fetch_one(session, "select current_user")[0]:
             statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original['owner'])}")
+            # The new owner has taken over the privileges that the restoring user had granted to itself.
+            statements += [statement for statement in statements if statement.startswith("grant ")]
         refused = []
         for statement in statements:
             try:

@@ -6,3 +6,4 @@ insert into article values (1, 'cats');
 -- CHECK: select id, title from article
 -- REFUSED: values of generated column public.article.words: text search configuration "only_here" does not exist
 -- REPAIR: create text search configuration pg_catalog.only_here (copy = english)
+-- WARNING: generated columns of public.article: not compared
