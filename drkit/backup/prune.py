@@ -106,12 +106,12 @@ class PruneRun:
         self._clock = clock
         self._reporter = reporter
 
-    def execute(self, *, apply: bool, accepted: Collection[str] = ()) -> list[PruneResult]:
+    def execute(self, *, apply: bool, accepted_missing: Collection[str] = ()) -> list[PruneResult]:
         """Apply each vault's retention rules.
 
         Args:
             apply: if false, only report what would be removed.
-            accepted: points whose missing or changed archives the user acknowledges, now and for later runs.
+            accepted_missing: points whose missing or changed archives the user acknowledges, also for later runs.
 
         Raises:
             VerificationFailed: sealed archives are missing or changed, or a descriptor is untrusted.
@@ -121,13 +121,15 @@ class PruneRun:
         with ExitStack() as stack:
             if apply:
                 self._lock(stack, "drkit prune")
-            states, catalog = self._inspect(set(accepted) - {WAL} if self._config.wal_databases else accepted)
-            expired_wal = self._expired_wal(accepted, apply=apply)
+            states, catalog = self._inspect(
+                set(accepted_missing) - {WAL} if self._config.wal_databases else accepted_missing
+            )
+            expired_wal = self._expired_wal(accepted_missing, apply=apply)
             results = []
-            unfinished = self._points_in_use(self._clock.now() - RESUME_PERIOD)
+            in_use = self._points_in_use(self._clock.now() - RESUME_PERIOD)
             for state in states:
                 points = [point for point in catalog.points if state.vault.name in point.vaults]
-                needed = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in unfinished}
+                needed = {point.id: _NEEDED_BY_RESTORE for point in points if point.id in in_use}
                 kept = {
                     **needed,
                     **future_points(points, self._clock.now()),
@@ -147,13 +149,13 @@ class PruneRun:
                 replace(result, removed=[*result.removed, *expired_wal.get(result.vault, ())]) for result in results
             ]
 
-    def _expired_wal(self, accepted: Collection[str], *, apply: bool) -> dict[str, list[str]]:
+    def _expired_wal(self, accepted_missing: Collection[str], *, apply: bool) -> dict[str, list[str]]:
         if not self._config.wal_databases:
             return {}
         from drkit.backup.wal_maintenance import plan_pruning  # noqa: PLC0415 - slow import
 
         archive = WalArchive(self._config, self._vaults, self._reporter)
-        return plan_pruning(archive, self._clock.now(), accepted, update_state=apply)
+        return plan_pruning(archive, self._clock.now(), accepted_missing, update_state=apply)
 
     def drop(self, point_id: str) -> None:
         """Remove one point from all vaults, whether or not retention keeps it.
@@ -185,7 +187,7 @@ class PruneRun:
         in_use = [state.vault.name for state in states if state.listing.archives]
         storage_box.snapshot_before_pruning(self._config, in_use, self._clock.now(), self._reporter)
 
-    def _inspect(self, accepted: Collection[str]) -> tuple[list[_VaultState], Catalog]:
+    def _inspect(self, accepted_missing: Collection[str]) -> tuple[list[_VaultState], Catalog]:
         listings = self._list_vaults()
         catalog = build_catalog(self._cluster, listings, self._verifier)
         for problem in catalog.problems:
@@ -199,13 +201,13 @@ class PruneRun:
         rules = self._config.retention
         checks = find_missing_archives(self._cluster, listings, recorded, rules, self._verifier)
         missing = [archive for check in checks.values() for archive in check.missing]
-        unknown = set(accepted) - {archive.point for archive in missing}
+        unknown = set(accepted_missing) - {archive.point for archive in missing}
         if unknown:
             raise NoSuchPoint(
                 f"no archives are missing from {', '.join(sorted(unknown))}",
                 "list the missing ones: drkit prune --plan",
             )
-        problems = [*(str(archive) for archive in missing if archive.point not in accepted), *unreadable]
+        problems = [*(str(archive) for archive in missing if archive.point not in accepted_missing), *unreadable]
         if problems:
             listed = "\n".join(f"  {line}" for line in first_lines(problems, _MAX_SHOWN))
             raise VerificationFailed(

@@ -155,6 +155,7 @@ class VaultWriter:
         return str(archive_names.ArchiveName(self._cluster, self._point, part))
 
     def _prepare(self, source: Source, *, large: bool) -> None:
+        """Start Borg for the source's archive now, so that it is ready when the data is."""
         with suppress(DrkitError, KeyboardInterrupt):  # storing runs into the same error and reports it
             if large:
                 self.vault.prepare(self._own_archive_name(source), file_name=source.file_name)

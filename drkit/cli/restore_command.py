@@ -51,7 +51,7 @@ from drkit.restore.engine.attempt import VaultFallback, execute_plan, running_re
 from drkit.restore.engine.report_output import report_path, save_report
 from drkit.restore.engine.step_graph import ResumeDetails, parse_plan
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.fencing import FENCE, require_replaceable, takeover_consequence
+from drkit.restore.fencing import FENCE, check_takeover, require_replaceable
 from drkit.restore.nodes.provision import resources_for_plan
 from drkit.restore.nodes.server_access import TargetMachines, planned_nodes
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, RESUME_WORKLOADS
@@ -234,7 +234,7 @@ class RestoreCommand:
         confirm_overwrite(self._setup.config, plan, confirmation=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
             config = self._setup.config
-            if consequence := takeover_consequence(request, [health.url for health in config.health]):
+            if consequence := check_takeover(request, [health.url for health in config.health]):
                 require_cluster_name(config.cluster.name, confirmation=self._confirm, consequence=consequence)
             self._confirm = config.cluster.name
         return plan, selected

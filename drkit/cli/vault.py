@@ -54,7 +54,7 @@ def prune(
         pruner = PruneRun(
             setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use
         )
-        results = pruner.execute(apply=not plan, accepted=accept_missing or ())
+        results = pruner.execute(apply=not plan, accepted_missing=accept_missing or ())
     if as_json:
         show_json(
             {

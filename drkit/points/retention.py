@@ -83,16 +83,16 @@ def points_to_keep(points: Sequence[Point], rules: RetentionPolicy, vault: str) 
         if point.verified_in(vault):
             reasons.setdefault(point.id, "newest verified")
             break
-    needs_no_copy = _expired_sources(points)
+    covered_or_expired = _expired_sources(points)
     for point in points:
-        new = {source.name for source in point.copies_in(vault) if source.ok} - needs_no_copy
+        new = {source.name for source in point.copies_in(vault) if source.ok} - covered_or_expired
         if new:
-            needs_no_copy |= new
+            covered_or_expired |= new
             reasons.setdefault(point.id, f"last copy of {', '.join(sorted(new))}")
     for point in points:
-        new = {source.name for source in point.copies_in(vault)} - needs_no_copy
+        new = {source.name for source in point.copies_in(vault)} - covered_or_expired
         if new:
-            needs_no_copy |= new
+            covered_or_expired |= new
             reasons.setdefault(point.id, f"last partial copy of {', '.join(sorted(new))}")
     return {**_needed_partial_exports(points, vault), **reasons, **protected_points(points, vault)}
 

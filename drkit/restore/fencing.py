@@ -65,7 +65,7 @@ def fence_title(request: RestoreRequest) -> str:
     return "check that the old cluster is dead, or power it off"
 
 
-def takeover_consequence(request: RestoreRequest, health_urls: Sequence[str]) -> str:
+def check_takeover(request: RestoreRequest, health_urls: Sequence[str]) -> str:
     """Probe the health URLs, and return what the user must confirm by typing the cluster's name, if anything.
 
     Raises:
@@ -99,6 +99,7 @@ class Fence:
     """The checks on the old cluster during one restore, and the step that powers it off.
 
     Attributes:
+        desired: the resources of the restore, which also name the old servers.
         probe: collects the evidence, given the results of the completed steps.
     """
 

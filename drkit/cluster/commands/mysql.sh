@@ -16,7 +16,7 @@ probe() {
 # Print the results of the SHOW statements that a query generates.
 show() {
     statements=$(sql -e "$1")
-    lines=$(printf '%s\n' "$prelude" "$statements" | sql)
+    lines=$(printf '%s\n' "$session_setup" "$statements" | sql)
     printf '%s\n' "$lines" | sed -e '/^$/d' -e 's/^CREATE USER /&IF NOT EXISTS /' -e 's/$/;/'
 }
 
@@ -24,13 +24,13 @@ show() {
 accounts() {
     from="FROM mysql.user WHERE user NOT IN ('root', 'mysql', 'healthcheck', 'mariadb.sys') AND user NOT LIKE 'mysql.%'"
     account="QUOTE(user), '@', QUOTE(host), ';'"
-    prelude=
+    session_setup=
     if [ "$mariadb" = 1 ]; then
         sql -e "SELECT CONCAT('CREATE ROLE IF NOT EXISTS ', QUOTE(user), ';') $from AND host = '' AND user <> 'PUBLIC'"
         show "SELECT CONCAT('SHOW GRANTS FOR ', QUOTE(user), ';') $from AND host = '' AND user <> 'PUBLIC'"
         from="$from AND host <> ''"
     else
-        prelude='/*!80017 SET print_identified_with_as_hex = ON */;'
+        session_setup='/*!80017 SET print_identified_with_as_hex = ON */;'
         from="$from ORDER BY account_locked DESC"
     fi
     show "SELECT CONCAT('SHOW CREATE USER ', $account) $from"

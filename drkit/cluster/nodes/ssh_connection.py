@@ -52,6 +52,8 @@ logging.getLogger("paramiko").setLevel(logging.CRITICAL)
 
 @dataclass(frozen=True)
 class _Hop:
+    """A machine to log in to: a jump host, or the node itself."""
+
     label: str
     host: str
     port: int

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, int]) -> tuple[OldServer, ...]:
-    """Return an old server for each node in the backup, including agents, matched by name.
+    """Return an old server for each node in the backup, control plane and workers, matched by name.
 
     Nodes report their own addresses. Matching by address would let a compromised node have any server in the project
     powered off.
@@ -37,7 +37,7 @@ def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, in
         nodes: the addresses of each node, by name.
         ids: the id of each Hetzner server in the backup, by name.
     """
-    if not nodes:  # the backup selected the servers by their configured names
+    if not nodes:  # the backup lists no nodes, so it has only the servers that drkit.yaml names
         return tuple(OldServer(name, server_id) for name, server_id in ids.items())
     return tuple(OldServer(name, ids.get(name), addresses) for name, addresses in nodes.items())
 
@@ -67,9 +67,9 @@ def fence(api: HetznerApi, desired: DesiredResources) -> None:
     existing = [server for _, server in _find_old_servers(api, desired) if server is not None]
     if balancer is not None:
         load_balancer.record_original_state(api, balancer, desired.restore_id)
-        for target in load_balancer.read_targets(api, balancer):
-            if any(load_balancer.routes_to(target, server) for server in existing):
-                load_balancer.remove_target(api, balancer, target)
+        for balancer_target in load_balancer.read_targets(api, balancer):
+            if any(load_balancer.routes_to(balancer_target, server) for server in existing):
+                load_balancer.remove_target(api, balancer, balancer_target)
     for server in existing:
         servers.power_off(api, server)
     detach_volumes(api, desired)
@@ -107,8 +107,12 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
     existing = api.client.servers.get_all()
     leaving = {server.id for server in existing if server.id in owners and is_old_server(server, desired)}
     for balancer in api.client.load_balancers.get_all():
-        for target in load_balancer.read_targets(api, balancer):
-            matched = [server for server in existing if not target.private and load_balancer.routes_to(target, server)]
+        for balancer_target in load_balancer.read_targets(api, balancer):
+            matched = [
+                server
+                for server in existing
+                if not balancer_target.private and load_balancer.routes_to(balancer_target, server)
+            ]
             if not any(server.id in leaving for server in matched):
                 continue
             load_balancer.record_original_state(api, balancer, desired.restore_id)
@@ -119,7 +123,7 @@ def release_addresses(api: HetznerApi, desired: DesiredResources) -> None:
                     load_balancer.add_target(
                         api, balancer, load_balancer.HetznerTarget("server", server.id, private=False)
                     )
-            load_balancer.remove_target(api, balancer, target)
+            load_balancer.remove_target(api, balancer, balancer_target)
 
 
 def _server_addresses(api: HetznerApi, names: Collection[str]) -> list[BoundPrimaryIP]:

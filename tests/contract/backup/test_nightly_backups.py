@@ -53,7 +53,7 @@ def test_memory_state_and_vault_stay_bounded(tmp_path: Path, monkeypatch: pytest
     warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()
     for night in range(NIGHTS):
         assert BackupRun(config, vaults, clock, reporter).execute(BackupRequest(sources=sources)).descriptor.complete
-        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(apply=True, accepted=())
+        PruneRun(config, vaults, load_verifier(config), clock, reporter).execute(apply=True, accepted_missing=())
         clock.advance(days=1)
         if night == WARM_UP_NIGHTS:
             warm, baseline, objects = current_usage(), disk_usage(tmp_path), live_objects()

@@ -74,7 +74,7 @@ class Site:
         config = self.vaults.config
         PruneRun(
             config, self.vaults, load_verifier(config), self.clock, PlainReporter(), points_in_use=points_in_use
-        ).execute(apply=True, accepted=accepted)
+        ).execute(apply=True, accepted_missing=accepted)
 
     def verify(self, point: str = "") -> list[str]:
         """Return the problems that ``drkit verify [POINT]`` would report."""

@@ -108,7 +108,7 @@ class Pods:
         """Run the prune job and return the IDs of the pruned points."""
         settings, vaults = self._pod(PRUNE)
         work = PruneRun(settings, vaults, signing.load_verifier(settings), self.clock, PlainReporter())
-        return {point for result in work.execute(apply=True, accepted=accepted) for point in result.removed}
+        return {point for result in work.execute(apply=True, accepted_missing=accepted) for point in result.removed}
 
     def steal(self, point: str) -> None:
         """Delete all archives of a point, as an attacker with the backup key could."""
