@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ _NEEDS_SETTINGS = re.compile(
 """DISTINCT FROM, NULLIF, USING, CASE and comparisons of rows use operators that pg_dump cannot qualify: citext would
 compare as text."""
 _GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
-_FROM = re.compile(rb"\bfrom\b|\(table\b")
+_WORD = re.compile(rb"[\w\x80-\xff]+")
 _EMPTY_PATH = b"\nset local search_path = '';\n"
 _RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
 _ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
@@ -45,26 +46,27 @@ _SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.
 
 def find_late_tables(toc: Toc) -> set[tuple[str, ...]]:
     """Return the tables whose generated columns may read other tables, and would silently find them empty."""
-    functions = [
-        (entry.tag.partition(b"(")[0].lower(), entry.definition.lower())
-        for entry in toc.entries
-        if entry.kind == "FUNCTION"
-    ]
-
-    def reads_a_table(text: bytes) -> bool:
-        """Follow the calls from a text, by the names of the functions."""
-        callers = [text.lower()]
-        seen: set[bytes] = set()
-        while callers:
-            caller = callers.pop()
-            called = {definition for name, definition in functions if name in caller} - seen
-            seen |= called
-            callers += called
-        return any(map(_FROM.search, seen))
-
     tables = (entry for entry in toc.entries if entry.kind == "TABLE")
-    calls = {toc.name(entry): _GENERATED_BY_FUNCTION.search(entry.definition) for entry in tables}
-    return {name for name, call in calls.items() if call and reads_a_table(call[0])}
+    calls = {toc.name(entry): call[0] for entry in tables if (call := _GENERATED_BY_FUNCTION.search(entry.definition))}
+    readers = _functions_that_may_read(toc) if calls else set()
+    return {name for name, call in calls.items() if not readers.isdisjoint(_WORD.findall(call.lower()))}
+
+
+def _functions_that_may_read(toc: Toc) -> set[bytes]:
+    """Return the first word of the name of each function that has a query, or names such a function."""
+    users: defaultdict[bytes, set[bytes]] = defaultdict(set)
+    for entry in toc.entries:
+        if entry.kind == "FUNCTION":
+            name = _WORD.findall(entry.tag.lower())[:1]
+            for word in _WORD.findall(entry.definition.lower()):
+                users[word].update(name)
+    readers: set[bytes] = set()
+    pending = [b"from", b"table"]
+    while pending:
+        found = users[pending.pop()] - readers
+        readers |= found
+        pending += found
+    return readers
 
 
 class EntryAdapter:

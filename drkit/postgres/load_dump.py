@@ -151,7 +151,8 @@ class DumpLoad:
             raise pg_restore.restore_error(status, stderr)
         if status == 0:
             self._report_differences()
-            self.result.warnings += self._schemas.finish()
+            self._schemas.complete()
+            self.result.warnings += self._schemas.describe_differences()
         return status == 0
 
     def create_tables(self) -> None:
@@ -187,11 +188,13 @@ class DumpLoad:
         self._dump.verify()
         rest = self._run_in_parallel(self._section(POST_DATA), _PARALLEL, jobs)
         errors = self._run([*rest, *(entry for entry in self._toc.entries if entry.kind in _PRIVILEGES)])
+        self._schemas.complete()
         if any(map(_is_denied, errors)):  # an index may need a privilege that has been granted since
             errors = self._repeat_all(errors)
         self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
         self._validate_early_constraints()
-        self.result.warnings += self._schemas.finish()
+        self._schemas.revoke_lent()
+        self.result.warnings += self._schemas.describe_differences()
         self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
 
     def drop_objects(self, *, since: int) -> None:

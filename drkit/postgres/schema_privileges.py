@@ -1,4 +1,4 @@
-"""The owners and privileges of schemas: recorded at backup, and applied before the dump's own, which come last.
+"""The owners and privileges of schemas: recorded at backup, and restored where the dump's own do not suffice.
 
 PostgreSQL computes indexes and materialized views with their owner's privileges. A user who is no superuser can give an
 object only to a role that may create objects in its schema. And a dump says nothing about a schema that it expects to
@@ -8,10 +8,9 @@ exist, although the target's may have been dropped, recreated or prepared by an 
 from __future__ import annotations
 
 from contextlib import contextmanager
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from drkit.postgres.roles import split_statements
+from drkit.postgres.extensions import installed_versions
 from drkit.postgres.sql_session import quote_identifier, quote_literal, try_statement
 
 if TYPE_CHECKING:
@@ -29,10 +28,14 @@ _SCHEMAS = """
 select nspname, pg_get_userbyid(nspowner), coalesce(r.rolname, ''), privilege_type
   from pg_namespace left join aclexplode(nspacl) on grantor = nspowner and grantee <> nspowner
   left join pg_roles r on r.oid = grantee
- where nspname <> 'information_schema' and nspname !~ '^pg_' order by 1, 3, 4"""
+ where nspname <> 'information_schema' and nspname !~ '^pg_'
+   and (getdatabaseencoding() <> 'SQL_ASCII' or nspname !~ '[^ -~]') order by 1, 3, 4"""
+"""Leaves out the names that may be invalid in the session's encoding."""
+_IS_CLOSED = "select 1 from pg_database where datname = current_database() and datconnlimit = 0"
 _IS_NOT_GRANTED = """
 select 1 from pg_namespace, pg_roles r where nspname = {schema} and rolname = {role} and r.oid <> nspowner
    and not rolsuper and (r.oid, {privilege}) not in (select grantee, privilege_type from aclexplode(nspacl))"""
+_DATABASE_OWNER = "pg_database_owner"
 _PRIVILEGES = ("USAGE", "CREATE")
 
 
@@ -52,41 +55,39 @@ def _describe(schema: dict[str, Any]) -> str:
 
 
 class SchemaPrivileges:
-    """The schemas of one database during a load. A refused grant is reported later, with the dump's privileges.
+    """The schemas of one database during a load. A refused grant is reported with the dump's privileges.
 
     Args:
         details: the dump's details from the descriptor.
     """
 
     def __init__(self, session: SqlSession, toc: Toc, details: SourceDetails) -> None:
-        self._session, self._toc = session, toc
+        self._session, self._toc, self._details = session, toc, details
         self._original: Schemas = details.get("schemas", {})  # absent from older backups
-        self._database_owner: str = details["properties"]["owner"]
         self._prepared: set[str] = set()
         self._revocations: list[str] = []
 
     def prepare(self) -> None:
-        """Create a missing ``public``. Add the original grants to existing schemas, and give away the user's own."""
+        """Create a missing ``public``, and note which schemas exist before the load."""
         if "public" in self._original and "public" not in read_schemas(self._session):
             try_statement(self._session, "create schema public")
-        existing = read_schemas(self._session)
-        self._prepared = existing.keys() & self._original.keys()
-        ((user,),) = self._session.execute("select current_user")
-        for name in sorted(self._prepared):
-            if existing[name]["owner"] == user != self._original[name]["owner"]:
-                owner = quote_identifier(self._original[name]["owner"])
-                try_statement(self._session, f"alter schema {quote_identifier(name)} owner to {owner}")
-        self._add_missing_grants()
+        self._prepared = read_schemas(self._session).keys() & self._original.keys()
 
     def grant_early(self) -> None:
-        """Grant the privileges on the schemas that were just created, and lend those of the database's owner.
+        """Give owners the privileges that they need to compute their objects.
 
-        The database itself gets its owner only after the load, because an owner could change its settings meanwhile.
+        Until the dump's privileges are restored, a role that can use a schema can call all its functions. The original
+        grants therefore come early only if no such role can connect.
+
+        The database gets its owner after the load, because an owner could change its settings meanwhile. That role's
+        privileges on ``public`` are lent to it until then.
         """
-        self._protect_definer_functions()
-        self._add_missing_grants()
-        owned = (name for name, schema in self._original.items() if schema["owner"] == "pg_database_owner")
-        self._revocations += self._lend([(name, self._database_owner) for name in owned], _PRIVILEGES)
+        if self._session.execute(_IS_CLOSED).fetchall():
+            self._add_missing_grants()
+        public, owner = self._original.get("public", {}), self._details["properties"]["owner"]
+        if public.get("owner") == _DATABASE_OWNER:
+            privileges = [privilege for privilege in _PRIVILEGES if [owner, privilege] not in public["grants"]]
+            self._revocations += self._lend([("public", owner)], privileges)
 
     @contextmanager
     def lend_to_owners(self) -> Iterator[None]:
@@ -104,16 +105,28 @@ class SchemaPrivileges:
         while self._revocations:
             try_statement(self._session, self._revocations.pop())
 
-    def finish(self) -> list[str]:
-        """End the load. Return a warning for each schema that existed before it, and is not like the original now."""
-        self.revoke_lent()
-        self._add_missing_grants()  # a dump omits those that a renamed ``public`` has had from the start
-        current = read_schemas(self._session)
-        return [
-            f"the existing schema {name} has {_describe(current[name])}; it had {_describe(self._original[name])}"
-            for name in sorted(self._prepared & current.keys())
-            if current[name] != self._original[name]
-        ]
+    def complete(self) -> None:
+        """Add the owners and grants that the dump has left out. Call this after its privileges are restored."""
+        existing = read_schemas(self._session)
+        ((user,),) = self._session.execute("select current_user")
+        # The owner of a schema controls the extensions in it, and must not get those that the original did not have.
+        has_others = not installed_versions(self._session).keys() <= self._details["versions"]["extensions"].keys()
+        for name in sorted(self._prepared & existing.keys()):
+            owner = self._original[name]["owner"]
+            if existing[name]["owner"] == user != owner and (owner == _DATABASE_OWNER or not has_others):
+                statement = f"alter schema {quote_identifier(name)} owner to {quote_identifier(owner)}"
+                try_statement(self._session, statement)
+        self._add_missing_grants()
+
+    def describe_differences(self) -> list[str]:
+        """Return a warning for each schema that existed before the load, and is not like the original now."""
+        schemas, warnings = read_schemas(self._session), []
+        for name in sorted(self._prepared & schemas.keys()):
+            current, original = schemas[name], self._original[name]
+            # Since version 15, public belongs to the database's owner.
+            if current["grants"] != original["grants"] or current["owner"] not in (original["owner"], _DATABASE_OWNER):
+                warnings.append(f"the existing schema {name} has {_describe(current)}; it had {_describe(original)}")
+        return warnings
 
     def _add_missing_grants(self) -> None:
         for name, schema in read_schemas(self._session).items():
@@ -136,13 +149,3 @@ class SchemaPrivileges:
                     try_statement(self._session, f"grant {what} to {recipient}")
                     revocations.append(f"revoke {what} from {recipient}")
         return revocations
-
-    def _protect_definer_functions(self) -> None:
-        """Restore their privileges first. Until then, any role that can use their schema could call them."""
-        definers = {entry.id for entry in self._toc.entries if b" SECURITY DEFINER" in entry.definition}
-        for entry in self._toc.entries:
-            if entry.kind == "ACL" and not definers.isdisjoint(entry.dependencies):
-                statements = split_statements(self._toc.text(entry.definition))
-                # What follows SET SESSION AUTHORIZATION has another grantor.
-                for statement in takewhile(lambda text: text.startswith(("GRANT ", "REVOKE ")), statements):
-                    try_statement(self._session, statement)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+import psycopg
 import pytest
 
 from drkit.common.errors import RestoreFailed
@@ -146,16 +147,37 @@ def test_failed_load_revokes_what_it_has_lent(source: CaseServer, target: CaseSe
     assert target.sql(SCHEMAS) == before
 
 
-def test_definer_function_is_never_open_during_the_load(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
-    """A generated column records the privilege at the time that the rows are loaded."""
+@pytest.mark.parametrize("exists", [False, True], ids=["closed staging database", "existing database"])
+def test_schema_is_usable_during_the_load_only_if_users_cannot_connect(
+    source: CaseServer, target: CaseServer, tmp_path: Path, *, exists: bool
+) -> None:
+    """A generated column records the privilege while the rows are loaded. Its query forces a load in steps."""
     source.create("""create schema api; grant usage on schema api to shop;
-        create function api.token() returns text security definer return 'secret';
-        revoke all on function api.token from public;
-        create function is_open() returns bool immutable
-            return has_function_privilege('shop', 'api.token()', 'execute');
-        create table probe (was_open bool generated always as (is_open()) stored); insert into probe default values""")
+        create function is_usable() returns bool immutable language sql
+            as $$ select has_schema_privilege('shop', oid, 'usage') from pg_namespace where nspname = 'api' $$;
+        create table probe (usable bool generated always as (is_usable()) stored); insert into probe default values""")
+    if exists:
+        target.create()
     back_up(source.access(), tmp_path).restore(target.access())
-    assert target.sql("table probe") == [(False,)]
+    assert target.sql("table probe") == [(not exists,)]
+    assert target.sql(SCHEMAS) == source.sql(SCHEMAS)
+
+
+def test_owner_does_not_get_the_extensions_of_the_administrator(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    source.create("create schema tools authorization shop")
+    target.create("create schema tools; create extension dblink schema tools")
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported(result.warnings, ["existing schema tools has owner postgres .*; it had owner shop"])
+
+
+def test_invalid_name_of_a_schema_does_not_fail_the_backup(source: CaseServer, tmp_path: Path) -> None:
+    script = r"do $$ begin execute format('create schema %I', E'caf\xe9'); end $$"
+    source.create(options="template template0 encoding 'SQL_ASCII' locale 'C'")
+    with psycopg.connect(source.postgres.address(NAME), client_encoding="UTF8") as connection:
+        connection.execute(script)
+    assert list(back_up(source.access(), tmp_path).entry.details["schemas"]) == ["public"]
 
 
 def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:

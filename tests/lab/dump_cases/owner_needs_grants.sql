@@ -7,11 +7,9 @@ grant select on util.suffix to shop;
 create function slug(text) returns text immutable security definer language sql as 'select util.fold($1)';
 alter function slug owner to shop;
 create function marked(text) returns text immutable language sql as 'select $1 || mark from util.suffix';
-create table page (title text, slug text generated always as (slug(title)) stored);
-insert into page values ('A');
-create table post as select title from page;
+create table post as select 'A' as title;
 alter table post owner to shop;
 create unique index by_schema on post (slug(title));
 create unique index by_table on post (marked(title));
 comment on index by_table is 'needs a grant on a table';
--- CHECK: select *, obj_description('by_table'::regclass) from page
+-- CHECK: select *, obj_description('by_table'::regclass) from post
