@@ -95,8 +95,7 @@ def configured_streams(config: Config) -> list[WalStream]:
         if isinstance(entry, CnpgDatabase):
             servers[entry.cnpg] = [entry]
         else:
-            address = map(read_dsn(entry, "databases").parameters.get, ("host", "hostaddr", "port", "service"))
-            servers.setdefault(tuple(address), []).append(entry)
+            servers.setdefault(read_dsn(entry, "databases").server_address, []).append(entry)
     return [WalStream(config, tuple(entries)) for entries in servers.values()]
 
 

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     import psycopg
 
 
+ServerAddress = tuple[str | None, ...]
+
 APPLICATION_NAME = "drkit"
 """The default ``application_name``."""
 _CONNECT_SECONDS = 15
@@ -70,6 +72,11 @@ class Dsn:
         host = self.parameters.get("host") or self.parameters.get("hostaddr") or "local socket"
         port = self.parameters.get("port", "5432")
         return f"{self.parameters.get('user', '')}@{host}:{port}/{self.database}"
+
+    @property
+    def server_address(self) -> ServerAddress:
+        """A value that is equal for connection strings which name the same server in the same way."""
+        return tuple(self.parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
 
     def with_database(self, name: str) -> Dsn:
         return replace(self, parameters={**self.parameters, "dbname": name})

@@ -17,10 +17,7 @@ if TYPE_CHECKING:
 
     from drkit.backup.sources.source import Source
     from drkit.common.config.model import Config
-    from drkit.postgres.connection import Dsn
-
-
-_Address = tuple[str | None, ...]
+    from drkit.postgres.connection import Dsn, ServerAddress
 
 
 def configured_sources(config: Config) -> tuple[Source, ...]:
@@ -31,7 +28,7 @@ def configured_sources(config: Config) -> tuple[Source, ...]:
     Raises:
         ConfigurationError: a secret or a required setting is missing.
     """
-    reached: defaultdict[_Address, Event] = defaultdict(Event)
+    reached: defaultdict[ServerAddress, Event] = defaultdict(Event)
     entries = (entry for entry in config.databases if isinstance(entry, DsnDatabase))
     databases = [_database_source(config, entry, reached) for entry in entries]
     return (*_discover_cluster(config), *databases, *_globals_sources(databases))
@@ -70,11 +67,9 @@ def _reject_api_settings(config: Config) -> None:
         )
 
 
-def _address(dsn: Dsn) -> _Address:
-    return tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
-
-
-def _database_source(config: Config, database: DsnDatabase, reached: defaultdict[_Address, Event]) -> DatabaseSource:
+def _database_source(
+    config: Config, database: DsnDatabase, reached: defaultdict[ServerAddress, Event]
+) -> DatabaseSource:
     dsn = read_dsn(database, "databases")
     content = config.proofs == "content"
     bin_dirs = tuple(config.postgresql.bin_dirs)
@@ -85,7 +80,7 @@ def _database_source(config: Config, database: DsnDatabase, reached: defaultdict
         staging=config.staging,
         bin_dirs=bin_dirs,
         vaults=tuple(database.vaults),
-        server_reached=reached[_address(dsn)],
+        server_reached=reached[dsn.server_address],
     )
 
 
@@ -101,9 +96,9 @@ def read_dsn(database: DsnDatabase, section: str) -> Dsn:
 
 def _globals_sources(databases: Sequence[DatabaseSource]) -> list[GlobalsSource]:
     """Return one source per distinct server address."""
-    servers: dict[_Address, list[DatabaseSource]] = {}
+    servers: dict[ServerAddress, list[DatabaseSource]] = {}
     for database in databases:
-        servers.setdefault(_address(database.dsn), []).append(database)
+        servers.setdefault(database.dsn.server_address, []).append(database)
     return [
         GlobalsSource(
             f"globals/{group[0].name.partition('/')[2]}",

@@ -110,10 +110,7 @@ class DatabaseRestore:
     def _create_roles(self, call: StepCall) -> dict[str, Any]:
         needed = {role for load in self._steps(database_plan.LOAD) for role in self._source(load).details["roles"]}
         all_roles = call.step.details_as(RolesDetails).all
-        servers = {
-            tuple(dsn.parameters.get(key) for key in ("host", "hostaddr", "port", "service")): self._destination(dsn)
-            for dsn in self._dsns.values()
-        }
+        servers = {dsn.server_address: self._destination(dsn) for dsn in self._dsns.values()}
         if not all_roles and not any(load_and_verify.missing_roles(server, needed) for server in servers.values()):
             return {}
         source = self._source(call.step)
