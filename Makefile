@@ -34,7 +34,7 @@ drill: setup ## kill the lab's PostgreSQL primary and measure how long users wou
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
 PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup --max-worker-restart=0
 # Power cuts test the lab rather than drkit and take minutes, so they are left to `make lab`.
-LAB_CORE := tests/lab/test_lab_workload.py tests/lab/test_sample_cluster.py -k 'not power_cut'
+LAB_CORE := tests/e2e/test_lab_workload.py tests/e2e/test_sample_cluster.py -k 'not power_cut'
 
 test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2

@@ -22,10 +22,11 @@ from drkit.lab import postgres as lab_postgres
 from drkit.lab.docker_engine import connect
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.restore.databases.staging_database import staging_name
-from tests import hetzner_openapi, stand_in_image
-from tests.lab.lab_commands import LabUser
-from tests.lab.site import Site
-from tests.security.simulation import Simulation
+from tests.support.hetzner import hetzner_openapi
+from tests.support.lab.lab_commands import LabUser
+from tests.support.postgres import stand_in_image
+from tests.support.security.simulation import Simulation
+from tests.support.site import Site
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -13,7 +13,7 @@ from drkit.common.config.sections import VaultSsh
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
-from tests.contract.memory_vault import MemoryVault
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

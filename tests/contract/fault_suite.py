@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import FaultFailed
-from tests.lab.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.lab.storage_box_server import run_borg_server
-from tests.lab.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 @pytest.fixture

@@ -16,10 +16,10 @@ from drkit.common.config.loader import load_config
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.engine import journal
 from drkit.vault.borg import open_vaults
-from tests import old_cluster
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider
-from tests.security.restores import project, website
+from tests.support.hetzner import old_cluster
+from tests.support.security.restores import project, website
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,8 +18,8 @@ from drkit.postgres.connection import parse_dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import quote_identifier
-from tests.contract.pooler import pooler
-from tests.lab.fake_pod import LocalPod
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres.pooler import pooler
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
     from drkit.postgres.connection import Dsn
     from drkit.postgres.database_access import DumpSource
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
     DatabaseRoute = Callable[[str], DumpSource]
 

@@ -21,13 +21,13 @@ from drkit.providers.ssh_provider import SshProvider
 from drkit.restore import cluster_restore
 from drkit.restore.nodes import cluster_api
 from drkit.restore.traffic_cutover import CutoverSteps
-from tests import old_cluster
 from tests.contract.cluster.test_node import host_ssh_settings
-from tests.contract.kubeconfigs import kubeconfig
 from tests.contract.node_suite import shell_host
 from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
-from tests.hetzner_memory import MemoryBackend
-from tests.security.restores import project, reconfigured, website
+from tests.support.hetzner import old_cluster
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.security.restores import project, reconfigured, website
 from tests.unit.restore.test_resolve_spec import make_backup, reference_sources, resolve_restore
 
 if TYPE_CHECKING:

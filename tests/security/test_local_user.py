@@ -15,9 +15,9 @@ from drkit.backup.datastore.external_datastores import _with_tunnel
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from tests.contract.node_suite import shell_host
-from tests.lab.site import PASSPHRASE, Site, finish
-from tests.lab.waiting import until
-from tests.security.checking import run_check
+from tests.support.security.checking import run_check
+from tests.support.site import PASSPHRASE, Site, finish
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -27,11 +27,11 @@ from drkit.points import descriptor, signing
 from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.schedule.kustomize import render_tree, write_tree
 from drkit.vault.borg import open_vaults
-from tests.contract.api_permissions import covers
-from tests.contract.api_server import memory_api, resource
-from tests.lab.fake_pod import LocalPod
+from tests.support.kube.api_permissions import covers
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.schedule import cronjobs_tree
 from tests.unit.cluster import test_cnpg, test_volume_claims
-from tests.unit.schedule import cronjobs_tree
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from drkit.cli.checks.runner import CheckResult
     from drkit.cluster.kube.api import KubeClient, Object
-    from tests.lab.fake_pod import LocalExecution
-    from tests.lab.site import Site
+    from tests.support.kube.fake_pod import LocalExecution
+    from tests.support.site import Site
 
 
 TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")

@@ -21,18 +21,19 @@ import psycopg
 import pytest
 
 from drkit.postgres.sql_session import quote_literal
-from tests.lab.processes import command_line, is_alive
-from tests.lab.waiting import until
+from tests.support import ROOT
+from tests.support.processes import command_line, is_alive
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
     from drkit.lab.storage_box_server import BorgServer
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
-RESTRICTED = (sys.executable, "-P", str(Path(__file__).with_name("restricted.py")))
+RESTRICTED = (sys.executable, "-P", str(ROOT / "tests/support/security/restricted.py"))
 HOSTS = ("root", "user", "pod", "root in the unit")
 HOLD_SERVER = """
 import shlex, sys

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.points import accepted_losses, signing
-from tests.http_sink import sink
-from tests.runbooks import ALERTS, pages
-from tests.security.simulation import Simulation, rows
-from tests.unit.builders import signer
+from tests.support.builders import signer
+from tests.support.http_sink import sink
+from tests.support.runbooks import ALERTS, pages
+from tests.support.security.simulation import Simulation, rows
 
 if TYPE_CHECKING:
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 def _volume(files: int, size: int) -> dict[str, Any]:

@@ -14,15 +14,15 @@ import yaml
 from drkit.cli.checks.credential_checks import SFTP_PORTS
 from drkit.lab.ports import free_port
 from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
-from tests.lab.site import PASSPHRASE
-from tests.security.checking import run_check
-from tests.storage_box import client, install_key, sftp, ssh
+from tests.support.security.checking import run_check
+from tests.support.site import PASSPHRASE
+from tests.support.vault.storage_box import client, install_key, sftp, ssh
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 APPEND_ONLY = 'restrict,command="borg-1.4 serve --append-only" '

@@ -13,7 +13,7 @@ from drkit.cli.checks import hetzner_checks
 from drkit.cli.checks.runner import run_check
 from drkit.common.config.model import Config
 from drkit.lab.hetzner_api.http_server import HetznerStandIn, serve_api
-from tests.hetzner_memory import MemoryBackend, add_storage_box
+from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

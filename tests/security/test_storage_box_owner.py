@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.lab.storage_box_server import run_borg_server
-from tests import borg_segments
-from tests.lab.site import PASSPHRASE, Site
-from tests.runbooks import pages
+from tests.support.runbooks import pages
+from tests.support.site import PASSPHRASE, Site
+from tests.support.vault import borg_segments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

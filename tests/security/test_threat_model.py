@@ -1,9 +1,8 @@
 """The threat model claims nothing without a test."""
 
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support import ROOT
 
 
 def test_every_cited_test_exists() -> None:

@@ -12,12 +12,12 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, signing
 from drkit.points.selection import select_newest
-from tests.security.simulation import Simulation, rows
+from tests.support.security.simulation import Simulation, rows
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 DATA = rows(orders=900)

@@ -6,7 +6,7 @@ import re
 import tomllib
 
 from drkit.schedule.cronjob_objects import USER
-from tests.unit.schedule.cronjobs_tree import ROOT
+from tests.support import ROOT
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")
 INSTRUCTIONS = re.sub(r"\\\n\s*", "", re.sub(r"(?m)^#.*\n", "", DOCKERFILE)).splitlines()

@@ -14,10 +14,10 @@ from bench import drill_table, prediction_table
 from bench.drill_results import load_runs
 from drkit.cli.main import app
 from drkit.common.config.loader import parse_config
-from tests.runbooks import document
+from tests.support import ROOT
+from tests.support.runbooks import document
 from tests.unit.test_runbook_structure import parse
 
-ROOT = Path(__file__).parents[2]
 PATTERNS = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "cronjobs/*.md", "monitoring/*.md")
 PAGES = sorted(str(path.relative_to(ROOT)) for pattern in PATTERNS for path in ROOT.glob(pattern))
 VAULTS = "vaults: {cluster: {url: a, passphrase: {env: A}}, databases: {url: b, passphrase: {env: B}}}\n"

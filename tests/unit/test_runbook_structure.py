@@ -10,7 +10,7 @@ from ruamel.yaml import YAML
 
 from drkit.cli.main import app
 from drkit.common.config.sections import Target
-from tests.runbooks import DIRECTORY, SECTIONS, Page, index, pages
+from tests.support.runbooks import DIRECTORY, SECTIONS, Page, index, pages
 
 PAGES = pages()
 
@@ -56,6 +56,6 @@ def test_configuration_examples_are_valid(page: Page) -> None:
 
 def test_every_page_is_exercised_by_a_lab_or_security_test(page: Page) -> None:
     names = ("runbooks", "runbooks_audit", "runbooks_vault", "schedule", "append_only")
-    tests = [DIRECTORY.parent / f"tests/lab/test_{name}.py" for name in names]
+    tests = [DIRECTORY.parent / f"tests/e2e/test_{name}.py" for name in names]
     tests += (DIRECTORY.parent / "tests/security").glob("test_*.py")
     assert any(f'"{page.name}"' in path.read_text(encoding="utf-8") for path in tests)

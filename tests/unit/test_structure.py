@@ -11,7 +11,8 @@ from types import ModuleType
 import grimp
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support import ROOT
+
 SOURCES = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in (ROOT / "drkit").rglob("*.py")}
 
 

@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.support import ROOT
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-ENGINE = Path(__file__).parents[2] / "tools/engine"
+ENGINE = ROOT / "tools/engine"
 NOBODY = 65534
 
 

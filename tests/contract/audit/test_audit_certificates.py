@@ -23,10 +23,10 @@ from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.signing import load_verifier
-from tests.certificates import Authority
-from tests.contract.api_server import resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
-from tests.unit.audit.reference_cluster import reference
+from tests.support.audit.reference_cluster import reference
+from tests.support.certificates import Authority
+from tests.support.kube.api_server import resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -23,9 +23,9 @@ from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import PlainReporter
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
 from drkit.points.signing import load_verifier
-from tests.contract.api_server import resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
-from tests.unit.audit.reference_cluster import reference
+from tests.support.audit.reference_cluster import reference
+from tests.support.kube.api_server import resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

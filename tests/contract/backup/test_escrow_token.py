@@ -11,10 +11,10 @@ from drkit.backup.escrow.collect_keys import token_from_backup
 from drkit.common.config import loader
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.points.descriptor import encode_descriptor, encode_summary
-from tests.contract.memory_vault import MemoryVault
-from tests.contract.streams import stream
-from tests.unit import builders
-from tests.unit.builders import NOON, source
+from tests.support import builders
+from tests.support.builders import NOON, source
+from tests.support.streams import stream
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from drkit.common.config.model import Config

@@ -12,7 +12,7 @@ from drkit.backup.datastore.embedded_datastores import snapshot_embedded_etcd
 from drkit.backup.sources.datastore import SNAPSHOT_SECONDS, ServerFailures
 from drkit.cluster.k3s import CONFIG
 from drkit.common.errors import SourceFailed
-from tests.directory_node import DirectoryNode
+from tests.support.k3s.directory_node import DirectoryNode
 
 DATABASE = "/var/lib/rancher/k3s/server/db"
 ERROR_ID = "etcd-snapshot error ID 01234"

@@ -18,7 +18,7 @@ from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, So
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, catalog, missing_archives, signing
-from tests.contract.memory_vault import MemoryVault
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

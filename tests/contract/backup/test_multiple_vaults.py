@@ -36,8 +36,8 @@ from drkit.points.archive_names import DESCRIPTOR
 from drkit.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.points.selection import select_newest
 from drkit.points.signing import load_verifier
-from tests.contract.memory_vault import MemoryVault
-from tests.lab.waiting import until
+from tests.support.vault.memory_vault import MemoryVault
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

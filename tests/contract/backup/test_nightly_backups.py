@@ -15,9 +15,9 @@ from drkit.common.progress import PlainReporter
 from drkit.points import catalog
 from drkit.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source
-from tests.contract.memory_vault import MemoryVault
-from tests.resource_usage import current_usage
-from tests.unit.clocks import ManualClock
+from tests.support.clocks import ManualClock
+from tests.support.resource_usage import current_usage
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from pathlib import Path

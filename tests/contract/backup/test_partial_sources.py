@@ -23,8 +23,8 @@ from drkit.restore.extract_files import extract_sources
 from drkit.restore.objects.object_steps import BackedUpObjects
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
-from tests.contract.api_server import CONFIG_MAPS, resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
+from tests.support.kube.api_server import CONFIG_MAPS, resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.postgres import LabPostgres
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from drkit.common.streams import background_stream
 from drkit.points.archive_reader import stream_archive
 from drkit.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
-from tests.contract.memory_vault import MemoryVault
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

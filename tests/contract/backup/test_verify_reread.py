@@ -20,7 +20,7 @@ from drkit.points import catalog, retention
 from drkit.points.missing_archives import read_all_recorded_archives
 from drkit.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
-from tests.contract.memory_vault import MemoryVault
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -16,14 +16,14 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
-from tests.lab.site import DRKIT
+from tests.support.site import DRKIT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from typer.testing import Result
 
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""The quick start and the guides that follow it work when they are copied. The others are in ``tests/lab``."""
+"""The quick start and the guides that follow it work when they are copied. The others are in ``tests/e2e``."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 from drkit.common.errors import NOT_SAFE
 from drkit.postgres.pg_restore import pg_restore_command, restore_environment
 from drkit.postgres.programs import find_client
-from tests.lab.guide_reader import fill_in
-from tests.runbooks import document, guide
+from tests.support.guide_reader import fill_in
+from tests.support.runbooks import document, guide
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 def test_quick_start_then_verification_and_escrow(

@@ -14,18 +14,18 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
-from tests import hetzner_stub
-from tests.contract.api_server import memory_api, resource
-from tests.contract.kubeconfigs import kubeconfig
 from tests.contract.node_suite import shell_host
-from tests.unit.audit.reference_cluster import node
+from tests.support.audit.reference_cluster import node
+from tests.support.hetzner import hetzner_stub
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.kubeconfigs import kubeconfig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from drkit.lab.storage_box_server import BorgServer
-    from tests.contract.api_server import MemoryApi
+    from tests.support.kube.api_server import MemoryApi
 
 
 NODES = resource("nodes", "Node", namespaced=False)

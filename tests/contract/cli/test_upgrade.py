@@ -15,7 +15,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.lab.site import Site
+    from tests.support.site import Site
 
 
 ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())

@@ -16,8 +16,8 @@ from drkit.cluster.kube.client import MAX_PAGE_BYTES, PAGE_SIZE, HttpApi, connec
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import ATTEMPTS, FAIL_FAST_LIMITS, MAX_RETRY_SECONDS, HttpTransport
 from drkit.common.errors import KubeExpired, KubeRefused, KubeUnreachable
-from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
-from tests.lab.lab_commands import kubectl
+from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.lab.lab_commands import kubectl
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -23,9 +23,9 @@ from drkit.cluster.kube.connect import connect_over_ssh
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import KubeRefused, KubeUnreachable
-from tests.contract.api_server import CONFIG_MAPS, memory_api
 from tests.contract.cluster.test_ssh_connection import new_node
 from tests.contract.node_suite import shell_host
+from tests.support.kube.api_server import CONFIG_MAPS, memory_api
 from tests.unit.cluster.test_kubeconfig import CERTIFICATE, KEY
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
 from drkit.lab.storage_box_server import generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
-from tests.lab.processes import command_line, descendants
+from tests.support.processes import command_line, descendants
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,8 +22,8 @@ from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.pod_exec import PROTOCOLS, execute, parse_exec_status
 from drkit.cluster.kube.transport import ApiEndpoint
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
-from tests.lab.cluster_queries import get_object
-from tests.lab.waiting import until
+from tests.support.lab.cluster_queries import get_object
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

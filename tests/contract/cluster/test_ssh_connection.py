@@ -23,8 +23,8 @@ from drkit.common.redaction import register_secret
 from drkit.drill.probes.prober import EchoServer
 from tests.contract.cluster.test_node import failure, host_ssh_settings
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
-from tests.lab.processes import descendants
-from tests.lab.waiting import until
+from tests.support.processes import descendants
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

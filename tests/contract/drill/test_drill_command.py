@@ -20,16 +20,16 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.restore.nodes.stale_objects import PODS
-from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
-from tests.contract.kubeconfigs import kubeconfig
-from tests.lab.site import finish
-from tests.lab.waiting import until
+from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.site import finish
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from tests.lab.site import CommandResult
+    from tests.support.site import CommandResult
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")

@@ -17,8 +17,8 @@ from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.probe_database import DATABASE
 from drkit.lab import postgres as lab_postgres
 from drkit.postgres.pod_access import PodDatabase
-from tests.lab.fake_pod import LocalPod
-from tests.lab.waiting import until
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

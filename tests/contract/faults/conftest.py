@@ -9,7 +9,7 @@ import pytest
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults.fault import FaultContext
 from drkit.lab.image_build import ensure_node
-from tests.contract.faults.machine import NAME, boot_machine
+from tests.support.lab.machine import NAME, boot_machine
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from tests.contract.faults.machine import Machine
+    from tests.support.lab.machine import Machine
 
 
 RUN = "20261122T024500Z-of-the-test"

@@ -20,15 +20,15 @@ from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
 from drkit.restore.nodes.stale_objects import NODES, PODS
-from tests.contract.api_server import memory_api, resource
 from tests.contract.fault_suite import LONG
 from tests.contract.faults.conftest import RUN
-from tests.lab.waiting import until
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tests.contract.api_server import MemoryApi
+    from tests.support.kube.api_server import MemoryApi
 
 
 def pod(name: str, owner: str = "ReplicaSet") -> dict[str, Any]:

@@ -12,8 +12,8 @@ from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Injection
 from tests.contract.fault_suite import LONG, FaultSuite
-from tests.contract.faults.machine import NAME, PEER, PEER_PORT, SMALL_DISK
-from tests.lab.waiting import until
+from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from drkit.drill.faults.fault import Fault, FaultContext
     from tests.contract.fault_suite import EffectCheck, FaultFactory
-    from tests.contract.faults.machine import Machine
+    from tests.support.lab.machine import Machine
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]

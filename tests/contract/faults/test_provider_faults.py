@@ -37,11 +37,11 @@ from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.power_control import ProviderRevert
 from tests.contract.fault_suite import LONG, FaultSuite
 from tests.contract.faults.conftest import RUN
-from tests.contract.hetzner.restore_steps import TOKEN
-from tests.hetzner_memory import MemoryBackend
-from tests.lab.processes import command_line
-from tests.lab.waiting import until
-from tests.old_cluster import RecordingReporter, client, create_old_cluster, not_none
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster, not_none
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.processes import command_line
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -21,19 +21,19 @@ from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from tests.contract.fault_suite import LONG, SHORT
 from tests.contract.faults.conftest import RUN
-from tests.contract.faults.machine import NAME
 from tests.contract.faults.test_node_faults import NodeFaultSuite
 from tests.contract.faults.test_provider_faults import TARGET_NODE, is_detached, is_off
-from tests.contract.hetzner.restore_steps import TOKEN
-from tests.hetzner_memory import MemoryBackend
-from tests.lab.waiting import until
-from tests.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.lab.machine import NAME
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from tests.contract.faults.machine import Machine
+    from tests.support.lab.machine import Machine
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]

@@ -14,11 +14,11 @@ import pytest
 
 from drkit.drill.faults.cleanup import revert_leftovers
 from tests.contract.faults.conftest import RUN
-from tests.contract.faults.machine import NAME, PEER, SMALL_DISK
-from tests.lab.waiting import until
+from tests.support.lab.machine import NAME, PEER, SMALL_DISK
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
-    from tests.contract.faults.machine import Machine
+    from tests.support.lab.machine import Machine
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("faults")]

@@ -18,10 +18,10 @@ from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
-from tests.contract.hetzner.restore_steps import TOKEN
-from tests.hetzner_memory import MemoryBackend
-from tests.lab.waiting import until
-from tests.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.hetzner.restore_steps import TOKEN
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.drill.scenario_files import load_suite
-from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
-from tests.contract.kubeconfigs import kubeconfig
+from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.kube.kubeconfigs import kubeconfig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

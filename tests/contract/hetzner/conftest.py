@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.lab.hetzner_api.http_server import serve_api
-from tests.contract.hetzner.restore_steps import TOKEN, hetzner
-from tests.hetzner_memory import MemoryBackend
-from tests.old_cluster import RecordingReporter
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter
+from tests.support.hetzner.restore_steps import TOKEN, hetzner
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,8 +11,7 @@ from drkit.lab.hetzner_api import product_catalog
 from drkit.lab.hetzner_api.error_responses import FailedAction, RequestFault
 from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from tests.contract.hetzner.restore_steps import APEX, hetzner, run_restore_steps
-from tests.old_cluster import (
+from tests.support.hetzner.old_cluster import (
     RESTORE,
     RecordingReporter,
     create_old_cluster,
@@ -20,6 +19,7 @@ from tests.old_cluster import (
     project_state,
     requested_resources,
 )
+from tests.support.hetzner.restore_steps import APEX, hetzner, run_restore_steps
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn

@@ -15,9 +15,8 @@ from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.teardown import reap_restores
-from tests.contract.hetzner.restore_steps import run_restore_steps
 from tests.contract.hetzner.test_rehearsal import CONFIG
-from tests.old_cluster import (
+from tests.support.hetzner.old_cluster import (
     NODES,
     RESTORE,
     WORKERS,
@@ -28,6 +27,7 @@ from tests.old_cluster import (
     requested_resources,
     topology,
 )
+from tests.support.hetzner.restore_steps import run_restore_steps
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn

@@ -9,12 +9,12 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.contract.hetzner.test_api_rules import create_first_server, find_resource
-from tests.old_cluster import create_old_cluster, requested_resources
+from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from tests.hetzner_memory import MemoryBackend
+    from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 
 # A server with an empty /etc, whose private address arrives after the service has started, and without default route.

@@ -24,13 +24,13 @@ from drkit.schedule.cronjob_config import pod_configs
 from drkit.schedule.cronjob_objects import egress_rules
 from drkit.schedule.cronjob_plan import plan_cronjobs
 from drkit.vault.borg import BorgVault
-from tests.contract.api_server import memory_api, resource
 from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
-from tests.contract.kubeconfigs import kubeconfig
-from tests.hetzner_memory import add_storage_box
-from tests.old_cluster import RecordingReporter, create_old_cluster
-from tests.unit.audit.reference_cluster import node
-from tests.unit.schedule import cronjobs_tree
+from tests.support.audit.reference_cluster import node
+from tests.support.hetzner.hetzner_memory import add_storage_box
+from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.schedule import cronjobs_tree
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,7 +15,7 @@ from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.providers import first_boot, naming
 from tests.contract.node_suite import shell_host
-from tests.old_cluster import create_old_cluster, requested_resources
+from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.lab.storage_box_server import BorgServer
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from tests.hetzner_memory import MemoryBackend
+    from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 
 def test_initial_host_key_is_recorded_and_can_be_replaced(

@@ -17,7 +17,7 @@ from drkit.lab.hetzner_api.error_responses import RequestFault
 from drkit.providers.hetzner.storage_box import connect
 from tests.contract.cli.test_init_command import init
 from tests.contract.hetzner.test_api_rules import find_resource
-from tests.hetzner_memory import add_storage_box
+from tests.support.hetzner.hetzner_memory import add_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,9 +11,15 @@ from hcloud._client import ClientBase
 
 from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.provider import RETAINED
-from tests.contract.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
-from tests.hetzner_memory import MemoryBackend
-from tests.old_cluster import RESTORE, create_old_cluster, delete_resources, project_state, requested_resources
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import (
+    RESTORE,
+    create_old_cluster,
+    delete_resources,
+    project_state,
+    requested_resources,
+)
+from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

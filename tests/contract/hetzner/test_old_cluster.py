@@ -10,16 +10,23 @@ import pytest
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
 from drkit.providers.provider import ADOPTED, CREATED
-from tests import old_cluster
-from tests.contract.hetzner.restore_steps import run_restore_steps
-from tests.lab.waiting import until
-from tests.old_cluster import RESTORE, client, create_old_cluster, delete_resources, project_state, requested_resources
+from tests.support.hetzner import old_cluster
+from tests.support.hetzner.old_cluster import (
+    RESTORE,
+    client,
+    create_old_cluster,
+    delete_resources,
+    project_state,
+    requested_resources,
+)
+from tests.support.hetzner.restore_steps import run_restore_steps
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from tests.hetzner_memory import MemoryBackend
-    from tests.old_cluster import RecordingReporter
+    from tests.support.hetzner.hetzner_memory import MemoryBackend
+    from tests.support.hetzner.old_cluster import RecordingReporter
 
 
 def test_existing_resources_are_adopted(

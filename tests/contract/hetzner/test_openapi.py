@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.hetzner.restore_steps import run_restore_steps
-from tests.hetzner_openapi import DOCUMENT, Exchange, recorded, violations
-from tests.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources
+from tests.support.hetzner.hetzner_openapi import DOCUMENT, Exchange, recorded, violations
+from tests.support.hetzner.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources
+from tests.support.hetzner.restore_steps import run_restore_steps
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.hetzner.restore_steps import APEX
 from tests.contract.provider_suite import ProviderSuite
-from tests.old_cluster import create_old_cluster, delete_resources, requested_resources
+from tests.support.hetzner.old_cluster import create_old_cluster, delete_resources, requested_resources
+from tests.support.hetzner.restore_steps import APEX
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn

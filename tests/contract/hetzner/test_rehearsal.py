@@ -20,8 +20,8 @@ from drkit.restore.engine import journal
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_restores, reap_target
-from tests.http_sink import Sink, sink
-from tests.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
+from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
+from tests.support.http_sink import Sink, sink
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

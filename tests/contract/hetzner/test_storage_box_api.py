@@ -11,7 +11,7 @@ from hcloud.storage_box_types import StorageBoxType
 from hcloud.storage_boxes import StorageBoxSnapshotPlan
 
 from drkit.providers.hetzner import storage_box
-from tests.hetzner_memory import add_storage_box
+from tests.support.hetzner.hetzner_memory import add_storage_box
 
 if TYPE_CHECKING:
     from hcloud.storage_boxes import BoundStorageBox

@@ -15,7 +15,7 @@ from drkit.lab.image_build import ensure_base
 from drkit.lab.k3s import standin_build
 from drkit.lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit.lab.k3s.standin_build import GoModule
-from tests.contract.k3s.machines import PROBE, Machines, network
+from tests.support.k3s.machines import PROBE, Machines, network
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

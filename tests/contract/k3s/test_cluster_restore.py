@@ -16,17 +16,17 @@ from drkit.lab.image_recipes import read_recipe
 from drkit.lab.topology import DATABASE_PORT
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.restore_datastore import DONE_STAMP, STARTED_STAMP, restore_etcd, restore_sqlite, snapshot_path
-from tests.contract.k3s.cluster import SECRET, TAINT, container, pods_running
-from tests.contract.k3s.nodes import Node, run_in_parallel, until
-from tests.contract.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill
-from tests.lab import postgres_clients
+from tests.support.k3s.cluster import SECRET, TAINT, container, pods_running
+from tests.support.k3s.nodes import Node, run_in_parallel, until
+from tests.support.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill
+from tests.support.postgres import postgres_clients
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from docker import DockerClient
 
-    from tests.contract.k3s.machines import Machines
+    from tests.support.k3s.machines import Machines
 
 
 # The first fixture builds Kubernetes if the cache is empty.

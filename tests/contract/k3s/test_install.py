@@ -11,16 +11,16 @@ from drkit.cluster.k3s import BINARY
 from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed
 from drkit.restore.nodes import install_k3s
-from tests.contract.k3s.nodes import docker, until
-from tests.contract.k3s.stepped_restore import INSTALLER, Login
+from tests.support.k3s.nodes import docker, until
+from tests.support.k3s.stepped_restore import INSTALLER, Login
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from drkit.cluster.nodes.ssh import SshNode
-    from tests.contract.k3s.machines import Machines
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.machines import Machines
+    from tests.support.k3s.nodes import Node
 
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]

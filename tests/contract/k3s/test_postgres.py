@@ -10,16 +10,16 @@ from drkit.common.progress import PlainReporter
 from drkit.lab.image_build import ensure_image
 from drkit.lab.image_recipes import read_recipe
 from drkit.lab.topology import DATABASE_PORT
-from tests.contract.k3s.cluster import SECRET
-from tests.contract.k3s.nodes import until
+from tests.support.k3s.cluster import SECRET
+from tests.support.k3s.nodes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from docker import DockerClient
 
-    from tests.contract.k3s.machines import Machines
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.machines import Machines
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

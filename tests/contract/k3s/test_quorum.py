@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import SECRET, heartbeat
-from tests.contract.k3s.nodes import Node, power_on, run_in_parallel, until
+from tests.support.k3s.cluster import SECRET, heartbeat
+from tests.support.k3s.nodes import Node, power_on, run_in_parallel, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tests.contract.k3s.machines import Machines
+    from tests.support.k3s.machines import Machines
 
 
 # The first fixture builds Kubernetes if the cache is empty.

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import container, heartbeat, pods_running
-from tests.contract.k3s.nodes import until
+from tests.support.k3s.cluster import container, heartbeat, pods_running
+from tests.support.k3s.nodes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tests.contract.k3s.machines import Machines
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.machines import Machines
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

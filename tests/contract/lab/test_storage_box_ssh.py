@@ -13,8 +13,8 @@ from drkit.common.errors import NoRepository
 from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from drkit.points import catalog
 from drkit.vault.borg import open_vaults
-from tests.lab.waiting import until
-from tests.storage_box import client, install_key, sftp, ssh
+from tests.support.vault.storage_box import client, install_key, sftp, ssh
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -20,8 +20,8 @@ from drkit.points.diff import diff_archives
 from drkit.points.selection import select_newest, select_point
 from drkit.points.signing import load_verifier
 from drkit.restore.extract_files import extract_sources
-from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
+from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common.errors import SourceFailed
 from drkit.postgres.database_access import NetworkDatabase
-from tests.contract.pooler import pooler
+from tests.support.postgres.pooler import pooler
 
 if TYPE_CHECKING:
     from collections.abc import Callable

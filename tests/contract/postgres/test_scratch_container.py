@@ -13,7 +13,7 @@ import pytest
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.postgres.scratch import container
-from tests.stand_in_image import docker, require_docker
+from tests.support.postgres.stand_in_image import docker, require_docker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from drkit.common.errors import PreflightFailed
 from drkit.providers.resource_planner import plan_resources
 from drkit.providers.ssh_provider import SshProvider
 from tests.contract.provider_suite import ProviderSuite
-from tests.old_cluster import RESTORE
+from tests.support.hetzner.old_cluster import RESTORE
 
 if TYPE_CHECKING:
     from drkit.providers.provider import DesiredResources

@@ -16,12 +16,12 @@ from drkit.restore.databases.cnpg_spec import build_replacement
 from drkit.restore.engine.executor import StepAction
 from drkit.restore.engine.step_graph import RolesDetails
 from drkit.restore.nodes.stale_objects import CLUSTERS, PODS, SECRETS
-from tests.certificates import Authority
-from tests.contract.api_server import LIST_VERBS, MemoryApi
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.contract.restore.test_cnpg_recreate import MAIN, memory_server, names, start_primary
-from tests.lab.dump_routes import start_server
-from tests.lab.fake_pod import LocalPod
+from tests.support.certificates import Authority
+from tests.support.kube.api_server import LIST_VERBS, MemoryApi
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres.dump_routes import start_server
 from tests.unit.restore.test_cnpg_recreate import ID, cluster, secret
 
 if TYPE_CHECKING:

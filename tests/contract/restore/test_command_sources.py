@@ -1,4 +1,4 @@
-"""What all command sources share. The presets' real servers are in ``tests/lab/test_command_presets.py``."""
+"""What all command sources share. The presets' real servers are in ``tests/e2e/test_command_presets.py``."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.points.retention import detect_shrinkage, measure_content
 from drkit.restore.objects.suspend_workloads import suspend
 from drkit.restore.plan.rebuild_spec import MANIFESTS
-from tests.command_pod import PODS, CommandPod, command_pod
-from tests.contract.api_server import resource
+from tests.support.kube.api_server import resource
+from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

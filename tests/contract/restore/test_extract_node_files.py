@@ -12,7 +12,7 @@ from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.descriptor import SourceEntry
 from drkit.restore.extract_files import extract_sources
-from tests.contract.memory_vault import MemoryVault, store_source
+from tests.support.vault.memory_vault import MemoryVault, store_source
 
 if TYPE_CHECKING:
     from pathlib import Path

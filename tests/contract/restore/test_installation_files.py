@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.cluster import k3s
-from tests.directory_node import DirectoryNode
-from tests.installations import DATASTORES, ENDPOINT, ETCD, INSTALLATIONS, POSTGRESQL, Host
-from tests.unit.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
+from tests.support import ROOT
+from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.k3s.installations import DATASTORES, ENDPOINT, ETCD, INSTALLATIONS, POSTGRESQL, Host
+from tests.support.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
 from tests.unit.restore.test_cluster_variants import NETWORK, NEW
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 MODES = ("etcd", "manifests")
 PASSWORD = k3s.token_password(TOKEN)
@@ -60,7 +64,7 @@ def test_files_and_settings_are_restored(name: str, datastore: str, tmp_path: Pa
 
 def test_the_documented_table_is_the_tested_one() -> None:
     """The page claims no cell that the fixtures do not have."""
-    lines = (Path(__file__).parents[3] / "docs/installations.md").read_text().splitlines()
+    lines = (ROOT / "docs/installations.md").read_text().splitlines()
     for name, row in INSTALLATIONS.items():
         (line,) = [line for line in lines if line.startswith(f"| `{name}`")]
         levels = {(datastore, mode): "files" for datastore in row.datastores for mode in MODES} | {row.booted: "booted"}

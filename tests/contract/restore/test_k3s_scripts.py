@@ -14,7 +14,7 @@ from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed, RestoreFailed, WrongKey
 from drkit.restore.nodes import install_k3s
 from drkit.restore.nodes.restore_datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
-from tests.directory_node import DirectoryNode
+from tests.support.k3s.directory_node import DirectoryNode
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -30,12 +30,12 @@ from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.signing import load_verifier
 from drkit.restore.workload_data import select_writes
-from tests.contract.api_server import memory_api, resource
 from tests.contract.backup.test_multiple_vaults import Vaults
-from tests.contract.memory_vault import MemoryVault, store_source
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
-from tests.directory_node import DirectoryNode
-from tests.lab.waiting import until
+from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -30,9 +30,9 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import RestoreRequest
 from drkit.schedule.cronjob_objects import labels as own_labels
-from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
-from tests.old_cluster import RecordingReporter
+from tests.support.hetzner.old_cluster import RecordingReporter
+from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

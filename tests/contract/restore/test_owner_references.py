@@ -19,10 +19,10 @@ from drkit.restore.databases.database_actions import PodDatabaseSteps
 from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.request import RestoreRequest
-from tests.contract.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
-from tests.contract.cluster_site import ClusterSite, cluster_site
-from tests.lab.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
-from tests.old_cluster import RecordingReporter
+from tests.e2e.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
+from tests.support.hetzner.old_cluster import RecordingReporter
+from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
+from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

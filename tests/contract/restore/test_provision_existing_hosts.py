@@ -21,7 +21,7 @@ from drkit.restore.nodes.server_access import TargetMachines
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, MachineSpec, RebuildSpec
 from tests.contract.restore.test_traffic_cutover import with_options
-from tests.old_cluster import RecordingReporter
+from tests.support.hetzner.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

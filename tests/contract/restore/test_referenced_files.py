@@ -19,9 +19,9 @@ from drkit.restore.nodes.node_steps import NodeSetups
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
-from tests.contract.memory_vault import MemoryVault, store_source
-from tests.directory_node import DirectoryNode
-from tests.lab.node_access import read_source
+from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.lab.node_access import read_source
+from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.unit.restore import test_resolve_spec
 from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
 

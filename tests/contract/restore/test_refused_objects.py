@@ -9,11 +9,11 @@ import pytest
 from drkit.common.errors import RestoreFailed
 from drkit.restore.engine.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
 from drkit.restore.objects.isolation import RehearsalFilter
-from tests.contract.api_server import CONFIG_MAPS, resource
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
+from tests.support.kube.api_server import CONFIG_MAPS, resource
 
 if TYPE_CHECKING:
-    from tests.contract.cluster_site import ClusterSite
+    from tests.support.kube.cluster_site import ClusterSite
 
 
 __all__ = ["site"]

@@ -22,12 +22,12 @@ from drkit.restore.nodes.cluster_api import report_image_pulls
 from drkit.restore.nodes.node_replacement import NewNode
 from drkit.restore.nodes.node_steps import NodeSetups, NodeSteps
 from drkit.restore.request import RestoreRequest
-from tests.contract.api_server import NAMESPACES, MemoryApi
-from tests.contract.cluster_site import cluster_site
-from tests.contract.memory_vault import MemoryVault, store_source
-from tests.directory_node import DirectoryNode
-from tests.lab.test_cluster_restore_steps import FakeJournal
-from tests.unit.builders import source
+from tests.e2e.test_cluster_restore_steps import FakeJournal
+from tests.support.builders import source
+from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.kube.api_server import NAMESPACES, MemoryApi
+from tests.support.kube.cluster_site import cluster_site
+from tests.support.vault.memory_vault import MemoryVault, store_source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

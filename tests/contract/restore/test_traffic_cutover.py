@@ -33,9 +33,9 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
 from drkit.restore.request import RestoreRequest
 from drkit.restore.traffic_cutover import CutoverSteps
-from tests import old_cluster
-from tests.hetzner_memory import MemoryBackend
-from tests.old_cluster import RecordingReporter, client, create_old_cluster
+from tests.support.hetzner import old_cluster
+from tests.support.hetzner.hetzner_memory import MemoryBackend
+from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

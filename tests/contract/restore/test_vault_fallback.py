@@ -41,11 +41,11 @@ from drkit.restore.objects.object_steps import BackedUpObjects
 from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.workload_data import VolumeSteps
-from tests.contract.api_server import memory_api
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
-from tests.contract.memory_vault import MemoryVault
 from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
-from tests.unit import builders
+from tests.support import builders
+from tests.support.kube.api_server import memory_api
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

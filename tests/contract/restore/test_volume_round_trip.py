@@ -26,11 +26,11 @@ from drkit.restore import workload_data
 from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
-from tests.contract.api_server import MemoryApi, memory_api, resource
 from tests.contract.cluster.test_node import host_ssh_settings
-from tests.contract.memory_vault import MemoryVault, store_source
 from tests.contract.node_suite import shell_host
-from tests.old_cluster import RecordingReporter
+from tests.support.hetzner.old_cluster import RecordingReporter
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
+from tests.support.vault.memory_vault import MemoryVault, store_source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

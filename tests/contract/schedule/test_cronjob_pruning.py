@@ -21,9 +21,9 @@ from drkit.common.streams import MemoryStream
 from drkit.points import archive_names, catalog, signing
 from drkit.schedule.cronjob_config import SECRETS_DIR
 from drkit.schedule.kustomize import render_tree
-from tests.contract.memory_vault import MemoryVault
-from tests.unit.clocks import ManualClock
-from tests.unit.schedule.cronjobs_tree import config
+from tests.support.clocks import ManualClock
+from tests.support.schedule.cronjobs_tree import config
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -21,8 +21,8 @@ from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
 from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
 from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
-from tests.contract.streams import NAME, ContentStream, read, stream
-from tests.lab.tcp_proxy import cutting_proxy
+from tests.support.streams import NAME, ContentStream, read, stream
+from tests.support.tcp_proxy import cutting_proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

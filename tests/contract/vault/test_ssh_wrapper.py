@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from drkit.common.config.sections import VaultSsh
 from drkit.vault import ssh_wrapper
 from drkit.vault.ssh_multiplexer import Multiplexer
-from tests.lab.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     import pytest

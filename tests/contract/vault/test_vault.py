@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SourceFailed
-from tests.contract.streams import name, read, stream
+from tests.support.streams import name, read, stream
 
 if TYPE_CHECKING:
     from drkit.vault.vault import StoredArchive, Vault

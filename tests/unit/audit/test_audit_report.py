@@ -27,15 +27,15 @@ from drkit.audit.rules.rule import SEVERITIES
 from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
 from drkit.cli.main import app
 from drkit.drill.resolved_scenario import PROBE_KINDS
-from tests.unit.audit.cluster_changes import add_objects, config_map
-from tests.unit.audit.reference_cluster import NOW, hardened, node, snapshot
-from tests.unit.audit.rule_violations import CASES
+from tests.support.audit.cluster_changes import add_objects, config_map
+from tests.support.audit.reference_cluster import NOW, hardened, node, snapshot
+from tests.support.audit.rule_violations import CASES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from tests.unit.audit.reference_cluster import Objects
+    from tests.support.audit.reference_cluster import Objects
 
 
 GUIDES = load_pages_by_path(runbook_directory())

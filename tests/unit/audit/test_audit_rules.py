@@ -6,7 +6,6 @@ import json
 import random
 import re
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,17 +14,17 @@ from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot, SourceBackup
 from drkit.audit.rules import RULES, check_rules
 from drkit.audit.rules.rule import SEVERITIES
 from drkit.audit.settings import read_settings
-from tests.unit.audit.cluster_changes import add_objects, config_map, container, with_backups
-from tests.unit.audit.reference_cluster import hardened
-from tests.unit.audit.rule_violations import CASES
+from tests.support import ROOT
+from tests.support.audit.cluster_changes import add_objects, config_map, container, with_backups
+from tests.support.audit.reference_cluster import hardened
+from tests.support.audit.rule_violations import CASES
 
 if TYPE_CHECKING:
     from drkit.audit.rules.rule import Finding
-    from tests.unit.audit.cluster_changes import Case
-    from tests.unit.audit.reference_cluster import Objects
+    from tests.support.audit.cluster_changes import Case
+    from tests.support.audit.reference_cluster import Objects
 
 
-ROOT = Path(__file__).parents[3]
 RULES_WITHOUT_COST = {
     "disruption-budget-idle": "the intended workload is unknown",
     "etcd-fragmented": "wastes space but causes no failure",

@@ -21,9 +21,7 @@ from drkit.audit.settings.timing_model import apply_overrides
 from drkit.common.config.model import Config
 from drkit.common.config.sections import ClusterConfig
 from drkit.points.catalog import Catalog
-from tests.certificates import Authority
-from tests.directory_node import DirectoryNode
-from tests.unit.audit.cluster_changes import (
+from tests.support.audit.cluster_changes import (
     add_objects,
     balancer_targets,
     combine,
@@ -38,9 +36,11 @@ from tests.unit.audit.cluster_changes import (
     single_replica,
     update_servers,
 )
-from tests.unit.audit.reference_cluster import NOW, hardened, pods, service, snapshot, workload
+from tests.support.audit.reference_cluster import NOW, hardened, pods, service, snapshot, workload
+from tests.support.builders import NOON, point, source
+from tests.support.certificates import Authority
+from tests.support.k3s.directory_node import DirectoryNode
 from tests.unit.audit.test_fixes import rule_findings
-from tests.unit.builders import NOON, point, source
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from drkit.audit.audit_snapshot import BackupState
     from drkit.cluster.nodes.inventory import ClusterMember
     from drkit.points.point import Point
-    from tests.unit.audit.cluster_changes import Project
-    from tests.unit.audit.reference_cluster import Objects
+    from tests.support.audit.cluster_changes import Project
+    from tests.support.audit.reference_cluster import Objects
 
 
 def with_api_balancer(project: Project) -> None:

@@ -27,8 +27,8 @@ from drkit.audit.settings import read_settings, request_routing
 from drkit.drill.judge.entries import SentRequest
 from drkit.drill.judge.outages import OutageCriteria, find_outages
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
-from tests.unit.audit.cluster_changes import config_map
-from tests.unit.audit.reference_cluster import Objects, pods, snapshot, workload
+from tests.support.audit.cluster_changes import config_map
+from tests.support.audit.reference_cluster import Objects, pods, snapshot, workload
 
 if TYPE_CHECKING:
     from collections.abc import Callable

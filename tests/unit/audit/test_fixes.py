@@ -17,7 +17,7 @@ from drkit.audit.rules.rule import Fix, object_patch
 from drkit.audit.settings import read_settings
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
-from tests.unit.audit.cluster_changes import (
+from tests.support.audit.cluster_changes import (
     balancer_targets,
     combine,
     deployment,
@@ -27,15 +27,15 @@ from tests.unit.audit.cluster_changes import (
     pooler_spec,
     update_servers,
 )
-from tests.unit.audit.fix_simulator import apply_fixes
-from tests.unit.audit.reference_cluster import hardened
-from tests.unit.audit.rule_violations import CASES
+from tests.support.audit.fix_simulator import apply_fixes
+from tests.support.audit.reference_cluster import hardened
+from tests.support.audit.rule_violations import CASES
 
 if TYPE_CHECKING:
     from drkit.audit.audit_snapshot import AuditSnapshot
     from drkit.audit.rules.rule import Finding
-    from tests.unit.audit.cluster_changes import Case
-    from tests.unit.audit.reference_cluster import Objects
+    from tests.support.audit.cluster_changes import Case
+    from tests.support.audit.reference_cluster import Objects
 
 
 _NEEDS_MACHINE: Final = "needs another machine; the finding contains its configuration"

@@ -29,7 +29,7 @@ from drkit.drill.resolved_scenario import CONTROL_PROBE, Drill, Injection, Probe
 from drkit.drill.verdict import PARTS
 from drkit.lab.balancer_checks import to_health_checks
 from drkit.lab.routing_config import INGRESS_SERVICES, HaproxyState
-from tests.unit.audit.reference_cluster import Objects, node, pods, snapshot, workload
+from tests.support.audit.reference_cluster import Objects, node, pods, snapshot, workload
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,7 +9,7 @@ import pytest
 from drkit.audit.outage_model import DRAINED, NODE_DOWN, FailureCase
 from drkit.audit.predict import predict_outage
 from drkit.audit.settings import read_settings
-from tests.unit.audit.reference_cluster import Objects, instance, snapshot
+from tests.support.audit.reference_cluster import Objects, instance, snapshot
 from tests.unit.audit.test_fixes import rule_findings
 from tests.unit.audit.test_outage_prediction import WRITE, bounds
 

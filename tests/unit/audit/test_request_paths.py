@@ -5,7 +5,7 @@ from __future__ import annotations
 from drkit.audit.drill_prediction import trace_request_path
 from drkit.audit.settings import read_settings
 from drkit.drill.resolved_scenario import Drill, Injection, Probe, RequestPath, recorded_path
-from tests.unit.audit.reference_cluster import snapshot
+from tests.support.audit.reference_cluster import snapshot
 
 DATABASE, POOLER = "postgres/main-db", "postgres/main-db-pooler"
 

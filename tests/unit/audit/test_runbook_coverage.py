@@ -7,7 +7,7 @@ import typer.main
 
 from drkit.audit.rules import RULES
 from drkit.cli.main import app
-from tests.runbooks import AUDIT, SECTIONS, Page, index, pages
+from tests.support.runbooks import AUDIT, SECTIONS, Page, index, pages
 from tests.unit.test_runbook_structure import parse
 
 PAGES = pages(AUDIT)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from drkit.backup.datastore import bbolt, etcd_snapshot
 from drkit.common.errors import VerificationFailed
-from tests.unit.backup.bbolt_builder import PAGE, Layout, Pairs, database, pair, revision, snapshot
+from tests.support.k3s.bbolt_builder import PAGE, Layout, Pairs, database, pair, revision, snapshot
 
 KEYS = st.sampled_from([b"/registry/a", b"/registry/b", b"/bootstrap/0123456789ab", b"c" * 300])
 HISTORY = st.lists(st.tuples(KEYS, st.booleans(), st.binary(max_size=1500)), max_size=30)

@@ -29,6 +29,7 @@ from drkit.cli.setup.discover import (
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import config_schema
 from drkit.common.errors import UsageError
+from tests.support import ROOT
 
 if TYPE_CHECKING:
     from drkit.common.config.model import Config
@@ -214,7 +215,7 @@ def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:
     validator, yaml = jsonschema.Draft202012Validator(config_schema()), YAML(typ="safe")
     single = render_config(DiscoveredCluster("shop", database="shop"))
     short_forms = 'schedule: {prune: "0 1 * * *", limit: 2h, verify: null}\ndrills: {hours: 01:00-05:00}'
-    shipped = [path.read_text() for path in (Path(__file__).parents[3] / "cronjobs").rglob("*drkit.yaml")]
+    shipped = [path.read_text() for path in (ROOT / "cronjobs").rglob("*drkit.yaml")]
     for text in (render_config(REFERENCE), single + short_forms, *shipped):
         validator.validate(yaml.load(text))
     assert not validator.is_valid(yaml.load(single.replace("keep:", "kep:")))

@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.errors import ConfigurationError
 from drkit.schedule.kustomize import render_tree
-from tests.unit.schedule.cronjobs_tree import ROOT, config, config_document
+from tests.support import ROOT
+from tests.support.schedule.cronjobs_tree import config, config_document
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,9 +17,9 @@ from drkit.cluster.addons import OwnedAddon, ensure_manifests, ensure_skip_files
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult
 from drkit.cluster.kube.client import connect
 from drkit.common.config.loader import load_config
-from tests.contract.api_field_ownership import FieldOwnership
-from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
-from tests.directory_node import DirectoryNode
+from tests.support.k3s.directory_node import DirectoryNode
+from tests.support.kube.api_field_ownership import FieldOwnership
+from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 from tests.unit.cluster.test_patches import deployment, live_object
 
 if TYPE_CHECKING:

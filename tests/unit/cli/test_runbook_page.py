@@ -26,14 +26,14 @@ from drkit.audit.runbook_pages import (
 )
 from drkit.cli.main import app
 from drkit.common.config import loader
-from tests.html_checks import self_contained
-from tests.unit.builders import point, source
+from tests.support import ROOT
+from tests.support.builders import point, source
+from tests.support.html_checks import self_contained
 
 if TYPE_CHECKING:
     from drkit.common.config.model import Config
 
 
-ROOT = Path(__file__).parents[3]
 PAGES = {runbook.situation: runbook for runbook in load_pages(runbook_directory())}
 CONFIG = """\
 cluster:

@@ -10,9 +10,9 @@ import pytest
 from drkit.cluster.kube.client import connect
 from drkit.lab.cnpg.standin import cluster_objects
 from drkit.lab.workload import artifacts
-from tests.contract.api_server import DEPLOYMENTS, memory_api
-from tests.kubernetes_schemas import violations
-from tests.unit.audit.rule_violations import CASES
+from tests.support.audit.rule_violations import CASES
+from tests.support.kube.api_server import DEPLOYMENTS, memory_api
+from tests.support.kube.kubernetes_schemas import violations
 from tests.unit.audit.test_fixes import broken_cluster, rule_findings
 from tests.unit.lab.test_cnpg_standin import OPERATOR, cluster
 from tests.unit.lab.test_sample_workload import NAMES, lab, load_objects

@@ -19,7 +19,7 @@ from drkit.cluster.manifests.object_diff import (
     diff_objects,
 )
 from drkit.common.errors import KubeUnreachable
-from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource

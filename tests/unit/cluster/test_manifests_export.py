@@ -20,9 +20,9 @@ from drkit.cluster.manifests.read_export import extract_export
 from drkit.cluster.manifests.spool import Spool
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
-from tests import manifest_export
-from tests.contract.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
-from tests.unit.builders import NOON
+from tests.support.builders import NOON
+from tests.support.kube import manifest_export
+from tests.support.kube.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from drkit.common.source_details import SourceDetails
-    from tests.manifest_export import Exported
+    from tests.support.kube.manifest_export import Exported
 
 
 SECRETS = resource("secrets", "Secret")

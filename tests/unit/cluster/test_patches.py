@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from copy import deepcopy
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -32,12 +31,14 @@ from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
 from drkit.restore.objects.object_steps import reapply_patches
-from tests.contract.api_field_ownership import FieldOwnership
-from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
-from tests.unit.audit.reference_cluster import hardened
+from tests.support import ROOT
+from tests.support.audit.reference_cluster import hardened
+from tests.support.kube.api_field_ownership import FieldOwnership
+from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from drkit.cluster.kube.api import Object, Resource
     from drkit.cluster.kube.client import HttpApi
@@ -51,7 +52,7 @@ GOOD = (
     "- {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: a, name: b},"
     " spec: {replicas: 0x3, paused: null}}\n"
 )
-GUIDE = Path(__file__).parents[3] / "docs/guides/audit.md"
+GUIDE = ROOT / "docs/guides/audit.md"
 
 
 def deployment(namespace: str, name: str, **spec: Any) -> Object:

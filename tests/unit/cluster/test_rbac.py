@@ -10,8 +10,8 @@ from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.drill import cluster_health
 from drkit.drill.cluster_watcher import WATCHED_KINDS, WatchedKind
-from tests.contract.api_permissions import covers, required_permission
-from tests.contract.api_server import memory_api
+from tests.support.kube.api_permissions import covers, required_permission
+from tests.support.kube.api_server import memory_api
 
 PROXIES = (
     ApiPermission("get", "", "pods/exec", "kube-system"),

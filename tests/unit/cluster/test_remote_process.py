@@ -17,7 +17,7 @@ from drkit.cluster.nodes import node
 from drkit.cluster.nodes.node import _SEND
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
-from tests.lab.waiting import until
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable

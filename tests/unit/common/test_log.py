@@ -26,7 +26,7 @@ from drkit.common.progress import (
     parse_log_line,
 )
 from drkit.common.redaction import register_secret
-from tests.unit.clocks import ManualClock
+from tests.support.clocks import ManualClock
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,7 +15,7 @@ from drkit.drill.resolved_scenario import Injection, drill_from_json
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.drill.scenario_model import Scenario
 from drkit.drill.snapshot import NodeInfo, PodInfo, PostgresInfo
-from tests.unit.drill.sample_clusters import reference, three_servers
+from tests.support.drill.sample_clusters import reference, three_servers
 
 if TYPE_CHECKING:
     from drkit.drill.snapshot import ClusterSnapshot

@@ -27,7 +27,7 @@ from drkit.drill.cluster_health import (
 from drkit.drill.snapshot import take_snapshot
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
-from tests.contract.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
+from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -13,7 +13,7 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.state import write_durably
 from drkit.drill import history
-from tests.unit.drill.report import example
+from tests.support.drill import example
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,8 +14,8 @@ from drkit.common.errors import NodeUnreachable, PreflightFailed, ProberFailed
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, Recorder, read_record
 from drkit.drill.resolved_scenario import Injection
-from tests.lab.waiting import until
-from tests.unit.drill.fake_fault import FakeFault
+from tests.support.drill.fake_fault import FakeFault
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,7 +16,7 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
-from tests.contract.api_server import MemoryApi, memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

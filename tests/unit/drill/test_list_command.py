@@ -19,7 +19,7 @@ import drkit
 from drkit.cli.main import app
 from drkit.common.state import write_durably
 from drkit.drill import history, scenario_files
-from tests.unit.drill.report import example
+from tests.support.drill import example
 
 CUSTOM_SCENARIO = "title: Mine\nprobes: [{kind: http}]\nfaults: [{fault: drain, on: {node: worker}}]\n"
 

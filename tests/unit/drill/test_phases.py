@@ -29,8 +29,8 @@ from drkit.drill.record import (
     read_record,
 )
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
-from tests.lab.waiting import until
-from tests.unit.drill.fake_fault import FakeFault
+from tests.support.drill.fake_fault import FakeFault
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -15,8 +15,8 @@ from drkit.cluster.kube.client import connect
 from drkit.drill import measurement
 from drkit.drill.cluster_health import POD, SERVICE
 from drkit.drill.resolved_scenario import Probe
-from tests.contract.api_server import memory_api, resource
-from tests.unit.drill.sample_clusters import reference
+from tests.support.drill.sample_clusters import reference
+from tests.support.kube.api_server import memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

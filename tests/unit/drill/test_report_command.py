@@ -13,7 +13,7 @@ from drkit.cli.main import app
 from drkit.drill import history
 from drkit.drill.record import BeginEntry, EndEntry, to_line
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
-from tests.unit.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
+from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
 
 if TYPE_CHECKING:
     from collections.abc import Callable

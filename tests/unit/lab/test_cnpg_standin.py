@@ -15,7 +15,7 @@ from drkit.lab.cnpg.standin.next_actions import (
     build_status,
     plan_actions,
 )
-from tests.kubernetes_schemas import violations
+from tests.support.kube.kubernetes_schemas import violations
 
 OPERATOR = "lab/cnpg-stand-in:1"
 IMAGE = "lab/postgresql:17-x"

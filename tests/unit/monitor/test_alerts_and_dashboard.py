@@ -6,7 +6,6 @@ import json
 import re
 import subprocess
 from itertools import combinations
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -18,15 +17,16 @@ from grafana_foundation_sdk.models import dashboard as grafana
 
 from drkit.cli.main import app
 from drkit.monitor.prometheus import FAMILIES, LABELS
-from tests.prometheus import program
-from tests.runbooks import ALERTS, SECTIONS, Page, index, pages
+from tests.support import ROOT
+from tests.support.prometheus import program
+from tests.support.runbooks import ALERTS, SECTIONS, Page, index, pages
 from tests.unit.test_runbook_structure import parse
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 
-ROOT = Path(__file__).parents[3]
 MONITORING = ROOT / "monitoring"
 RULES = yaml.safe_load((MONITORING / "rules.yml").read_text(encoding="utf-8"))["groups"][0]["rules"]
 ALERT_RULES = [rule for rule in RULES if "alert" in rule]

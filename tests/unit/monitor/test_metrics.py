@@ -22,10 +22,10 @@ from drkit.monitor import prometheus
 from drkit.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
 from drkit.monitor.status_assessment import StatusAssessment, assess_status
 from drkit.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
-from tests.http_sink import Sink, sink
-from tests.prometheus import program
-from tests.unit.builders import NOON, failed, point, source
-from tests.unit.drill.report.example import passed
+from tests.support.builders import NOON, failed, point, source
+from tests.support.drill.example import passed
+from tests.support.http_sink import Sink, sink
+from tests.support.prometheus import program
 from tests.unit.monitor.test_status_assessment import EVIL, HOUR, make_facts
 
 if TYPE_CHECKING:

@@ -28,8 +28,8 @@ from drkit.monitor.job_events import JobChange, JobEvent, JobHealth, JobOutcome
 from drkit.monitor.notifier import Notifier, PingClient
 from drkit.monitor.status_assessment import assess_status
 from drkit.monitor.status_facts import JobFacts, VaultFacts
-from tests.http_sink import Sink, sink
-from tests.unit.builders import NOON, point
+from tests.support.builders import NOON, point
+from tests.support.http_sink import Sink, sink
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
 
 if TYPE_CHECKING:

@@ -35,8 +35,8 @@ from drkit.points.recoverability import assess_recoverability
 from drkit.schedule import job_records
 from drkit.schedule.job_records import FinishedRun, JobStore, lock_name
 from drkit.schedule.jobs import CronSchedule
-from tests import html_checks
-from tests.unit.builders import NOON, failed, point, source
+from tests.support import html_checks
+from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,7 +9,7 @@ import pytest
 
 from drkit.common.errors import VerificationFailed
 from drkit.points.archive_reader import ChecksumReader
-from tests.unit.builders import source
+from tests.support.builders import source
 
 
 def _drain(stream: ChecksumReader) -> bytes:

@@ -11,10 +11,10 @@ from drkit.common import state
 from drkit.common.errors import NoSuchPoint, VerificationFailed, WrongKey
 from drkit.points import catalog
 from drkit.points.descriptor import FAILED, OK, PARTIAL, Verification, encode_verification
-from tests.contract.memory_vault import MemoryVault
-from tests.unit import builders
-from tests.unit.builders import NOON
-from tests.unit.points.vault_listings import Vaults
+from tests.support import builders
+from tests.support.builders import NOON
+from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.vault_listings import Vaults
 
 
 def test_point_in_two_vaults_is_listed_once() -> None:

@@ -28,7 +28,7 @@ from drkit.points.descriptor import (
     encode_summary,
     encode_verification,
 )
-from tests.unit import builders
+from tests.support import builders
 
 SIGNER = builders.signer()
 VERIFIER = builders.verifier(SIGNER)

@@ -11,7 +11,7 @@ from drkit.common.errors import VerificationFailed
 from drkit.points import diff, recoverability
 from drkit.points.catalog import Catalog
 from drkit.vault.vault import Archive
-from tests.unit.builders import NOON, descriptor, failed, point, point_id, source
+from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 
 HOUR = timedelta(hours=1)
 OLD = point_id(NOON - timedelta(hours=30))

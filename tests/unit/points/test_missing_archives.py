@@ -22,8 +22,8 @@ from drkit.points.missing_archives import (
     record_from_listing,
     with_sealed_point,
 )
-from tests.unit.builders import NOON, point_id
-from tests.unit.points.vault_listings import VERIFIER, Vaults
+from tests.support.builders import NOON, point_id
+from tests.support.vault.vault_listings import VERIFIER, Vaults
 
 if TYPE_CHECKING:
     from datetime import datetime

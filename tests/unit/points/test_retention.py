@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from drkit.backup.prune import future_points
 from drkit.common.config.sections import RetentionPolicy
 from drkit.points import retention
-from tests.unit.builders import NOON, failed, point, source
+from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from drkit.points import accepted_losses
 from drkit.points.signing import decode_record, encode_record
 from drkit.vault.vault import VaultListing
-from tests.unit.builders import signer, verifier
+from tests.support.builders import signer, verifier
 
 KEPT, LOST, LATER = (f"2026030{day}T030000Z-abcdef" for day in (1, 2, 4))
 RECORD = accepted_losses.Rollback(cluster="shop", vault="databases", at="2026-03-03T00:00:00Z", remaining=[KEPT])

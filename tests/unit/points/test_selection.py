@@ -22,7 +22,7 @@ from drkit.points.selection import (
     select_newest,
     select_point,
 )
-from tests.unit.builders import NOON, failed, point, source
+from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
     from drkit.points.point import Point

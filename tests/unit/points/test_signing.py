@@ -11,7 +11,7 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.points import signing
-from tests.unit import builders
+from tests.support import builders
 
 if TYPE_CHECKING:
     from pathlib import Path

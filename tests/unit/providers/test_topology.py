@@ -11,7 +11,7 @@ import pytest
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import SourceFailed
 from drkit.providers.hetzner.project import assignee, read_project, select_cluster_resources, selector_matches
-from tests.hetzner_stub import TOKEN, serving
+from tests.support.hetzner.hetzner_stub import TOKEN, serving
 
 if TYPE_CHECKING:
     from drkit.providers.hetzner.project import ProjectResources

@@ -14,8 +14,8 @@ from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
 from drkit.restore.objects.apply import ObjectsRefused, apply
 from drkit.restore.objects.object_selection import spool_objects
-from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
-from tests.unit.builders import NOON
+from tests.support.builders import NOON
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

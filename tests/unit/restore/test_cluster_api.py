@@ -13,7 +13,7 @@ from drkit.cluster import lease
 from drkit.common.errors import ClusterBusy
 from drkit.restore.nodes import cluster_api
 from drkit.restore.nodes.cluster_api import AdminApi
-from tests.contract.api_server import memory_api
+from tests.support.kube.api_server import memory_api
 from tests.unit.drill.test_lease import LEASES, QUICK, lease_spec, put_foreign_lease, wait_until
 
 

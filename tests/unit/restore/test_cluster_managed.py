@@ -8,7 +8,7 @@ import pytest
 
 from drkit.cluster.manifests.restorable import skip_reason
 from drkit.restore.objects.object_selection import K3sComponents, managed_reason, parse_k3s_components
-from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object

@@ -14,7 +14,7 @@ from drkit.providers import naming
 from drkit.restore.nodes import provision
 from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from tests.unit.restore.simulated_restore import (
+from tests.support.restore.simulated_restore import (
     CONFIG,
     MANIFESTS_DIRECTORY,
     REGISTRIES,

@@ -12,7 +12,7 @@ from drkit.common import process
 from drkit.common.errors import KubeUnreachable, PreflightFailed, RestoreFailed
 from drkit.restore.databases import target_database
 from drkit.restore.databases.target_database import PrimaryDestination
-from tests.lab.waiting import until
+from tests.support.waiting import until
 from tests.unit.cluster.test_cnpg import MAIN, cluster, pod
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from drkit.restore.engine.executor import StepCall
 from drkit.restore.engine.step_graph import DatabaseDetails, RestorePlan, Step
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import POD_PREFIX
-from tests.unit.builders import source
+from tests.support.builders import source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -27,9 +27,9 @@ from drkit.restore.engine.step_graph import RolesDetails
 from drkit.restore.plan import database_plan
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
-from tests.contract.memory_vault import MemoryVault
-from tests.contract.streams import stream
-from tests.unit.builders import NOON, failed, point, source, verifier
+from tests.support.builders import NOON, failed, point, source, verifier
+from tests.support.streams import stream
+from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

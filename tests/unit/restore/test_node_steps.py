@@ -15,7 +15,7 @@ from drkit.restore.engine.step_graph import PendingDataDetails, Step
 from drkit.restore.nodes.node_steps import NodeSteps
 from drkit.restore.nodes.stale_objects import NODES
 from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
-from tests.contract.api_server import memory_api
+from tests.support.kube.api_server import memory_api
 
 
 def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pytest.MonkeyPatch) -> None:

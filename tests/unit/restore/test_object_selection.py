@@ -15,8 +15,8 @@ from drkit.cli.restore_options import parse_namespace_renames
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.restore.objects.isolation import find_mentions, rename_in_object
 from drkit.restore.objects.object_selection import parse_selector, select_objects
-from tests.contract.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource
-from tests.lab import sample_objects
+from tests.support.kube import sample_objects
+from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource

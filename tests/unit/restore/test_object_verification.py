@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -20,7 +19,8 @@ from drkit.restore.objects.object_verification import (
     ObjectComparison,
     ObjectVerification,
 )
-from tests.contract.api_server import CONFIG_MAPS, resource
+from tests.support import ROOT
+from tests.support.kube.api_server import CONFIG_MAPS, resource
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -149,7 +149,7 @@ def test_rule_explains_only_its_own_differences(kind: str, path: str, obj: Objec
 def test_every_rule_is_tested_and_documented() -> None:
     names = {rule.name for rule in FIELD_RULES}
     assert names <= {case[-1] for case in DIFFERENCES}
-    guide = (Path(__file__).parents[3] / "docs/guides/objects.md").read_text()
+    guide = (ROOT / "docs/guides/objects.md").read_text()
     documented = set(re.findall(r"^\| `([a-z-]+)` \|", guide, re.MULTILINE))
     assert documented == {*names, *restorable.SkipRule, REQUESTED, EXPIRED, CLUSTER_MANAGED}
 

@@ -17,7 +17,7 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, PARTIAL, BackupContents, assign_old_nodes
 from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
-from tests.unit.builders import source
+from tests.support.builders import source
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

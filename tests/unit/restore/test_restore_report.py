@@ -23,8 +23,8 @@ from drkit.restore.engine.restore_report import AttemptReport, DurationSample
 from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step, StepDetails
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
-from tests import html_checks
-from tests.unit.builders import NOON
+from tests.support import html_checks
+from tests.support.builders import NOON
 from tests.unit.restore.test_cluster_plan import reference
 
 if TYPE_CHECKING:

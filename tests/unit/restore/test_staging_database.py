@@ -14,7 +14,7 @@ from drkit.postgres.connection import APPLICATION_NAME
 from drkit.restore.databases import load_and_verify
 from drkit.restore.databases.staging_database import rename_staging, staging_name
 from drkit.restore.databases.target_database import TargetDatabase
-from tests.unit.builders import source
+from tests.support.builders import source
 
 if TYPE_CHECKING:
     from drkit.postgres.database_access import DatabaseServer, RestoreDestination

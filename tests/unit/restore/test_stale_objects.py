@@ -16,7 +16,7 @@ from drkit.common.errors import RestoreFailed
 from drkit.restore.nodes import cluster_api, stale_objects
 from drkit.restore.nodes.stale_objects import CleanupRequest, plan_cleanup
 from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION
-from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api
+from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.plan.cluster_plan import PROVISION
 from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_all
-from tests.unit.builders import NOON
+from tests.support.builders import NOON
 
 
 def test_failed_removal_is_reported_for_target_with_special_characters() -> None:

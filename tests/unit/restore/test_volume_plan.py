@@ -16,7 +16,7 @@ from drkit.restore.nodes.provision import resources_for_plan
 from drkit.restore.objects.suspend_workloads import find_database_clients, find_database_references
 from drkit.restore.plan.cluster_plan import build_cluster_steps
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
-from tests.unit.builders import source
+from tests.support.builders import source
 from tests.unit.restore.test_resolve_spec import (
     MAIN,
     REFERENCE,

@@ -11,8 +11,16 @@ from drkit.schedule.cronjob_objects import USER
 from drkit.schedule.cronjob_plan import COMPONENTS, first_skipped_time
 from drkit.schedule.jobs import CronSchedule
 from drkit.schedule.kustomize import render_tree
-from tests.unit.builders import NOON
-from tests.unit.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, cronjob_pod_spec, objects, of_kind
+from tests.support.builders import NOON
+from tests.support.schedule.cronjobs_tree import (
+    ALL_JOBS,
+    COMMITTED,
+    OVERLAYS,
+    config,
+    cronjob_pod_spec,
+    objects,
+    of_kind,
+)
 
 KUBERNETES = "1.34"
 

@@ -11,9 +11,9 @@ from drkit.cli.checks import cluster_checks
 from drkit.cli.checks.cluster_checks import ApiPermission
 from drkit.schedule.cronjob_plan import COMPONENTS
 from drkit.schedule.kustomize import render_tree
-from tests.contract.api_permissions import covers
+from tests.support.kube.api_permissions import covers
+from tests.support.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 from tests.unit.cluster.test_rbac import PROXIES
-from tests.unit.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 
 if TYPE_CHECKING:
     from drkit.schedule.kustomize import KustomizeTree

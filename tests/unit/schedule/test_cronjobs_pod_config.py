@@ -13,7 +13,7 @@ from drkit.common.config.model import Config
 from drkit.schedule.cronjob_config import SECRETS_DIR
 from drkit.schedule.jobs import configured_jobs, find_job
 from drkit.schedule.kustomize import render_tree
-from tests.unit.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, config_document, of_kind
+from tests.support.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, config_document, of_kind
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,7 +14,7 @@ from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.schedule.jobs import configured_jobs
 from drkit.schedule.kustomize import render_tree
-from tests.unit.schedule.cronjobs_tree import config, config_document, granted_permissions, of_kind
+from tests.support.schedule.cronjobs_tree import config, config_document, granted_permissions, of_kind
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,9 +21,10 @@ from drkit.common.errors import SchedulerLocked
 from drkit.monitor.job_events import JobHealth, JobOutcome
 from drkit.schedule.daemon import Daemon
 from drkit.schedule.job_runner import JobRunner
-from tests.lab.waiting import until
-from tests.resource_usage import current_usage
-from tests.unit.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
+from tests.support import ROOT
+from tests.support.resource_usage import current_usage
+from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -260,9 +261,7 @@ def test_queued_job_stays_due_across_a_restart(harness: SchedulerHarness) -> Non
 
 
 def test_second_scheduler_is_refused(harness: SchedulerHarness) -> None:
-    holder = subprocess.Popen(
-        [sys.executable, "-c", _HOLDER], stdin=-1, stdout=-1, env={**os.environ}, cwd=Path(__file__).parents[3]
-    )
+    holder = subprocess.Popen([sys.executable, "-c", _HOLDER], stdin=-1, stdout=-1, env={**os.environ}, cwd=ROOT)
     assert holder.stdout is not None
     assert holder.stdout.readline() == b"holding\n"
     try:

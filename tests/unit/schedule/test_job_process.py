@@ -13,9 +13,9 @@ import pytest
 
 from drkit.monitor.job_events import JobOutcome
 from drkit.schedule.job_process import JobProcessResult, run_job_process
-from tests.lab.processes import command_line, descendants, is_alive
-from tests.lab.waiting import until
-from tests.unit.schedule.scheduler_harness import PROGRAM
+from tests.support.processes import command_line, descendants, is_alive
+from tests.support.schedule.scheduler_harness import PROGRAM
+from tests.support.waiting import until
 
 
 def _run(

@@ -13,8 +13,8 @@ from drkit.common.errors import ConfigurationError, SchedulerLocked
 from drkit.monitor.job_events import JobChange, JobOutcome
 from drkit.schedule import daemon
 from drkit.schedule.job_process import MetricsPublisher, metrics_arguments
+from tests.support.schedule.scheduler_harness import PROGRAM, RecordingLog
 from tests.unit.monitor.test_notify import event
-from tests.unit.schedule.scheduler_harness import PROGRAM, RecordingLog
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import SECRET, SNAPSHOTS, heartbeat
-from tests.contract.k3s.nodes import docker, paused_nodes, until
+from tests.support.k3s.cluster import SECRET, SNAPSHOTS, heartbeat
+from tests.support.k3s.nodes import docker, paused_nodes, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from tests.contract.k3s.cluster import Cluster
-    from tests.contract.k3s.machines import Machines
-    from tests.contract.k3s.nodes import Node, Result
+    from tests.support.k3s.cluster import Cluster
+    from tests.support.k3s.machines import Machines
+    from tests.support.k3s.nodes import Node, Result
 
 
 # The first fixture builds Kubernetes if the cache is empty.

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import SECRET
-from tests.contract.k3s.nodes import CONFIG, until
+from tests.support.k3s.cluster import SECRET
+from tests.support.k3s.nodes import CONFIG, until
 
 if TYPE_CHECKING:
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.nodes import until
+from tests.support.k3s.nodes import until
 
 if TYPE_CHECKING:
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.machines import REAL
+from tests.support.k3s.machines import REAL
 
 if TYPE_CHECKING:
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.contract.k3s.cluster import all_services_reachable, container, fetch_from_pod, heartbeat, pods_running
-from tests.contract.k3s.nodes import power_on, until
+from tests.support.k3s.cluster import all_services_reachable, container, fetch_from_pod, heartbeat, pods_running
+from tests.support.k3s.nodes import power_on, until
 
 if TYPE_CHECKING:
-    from tests.contract.k3s.cluster import Cluster
-    from tests.contract.k3s.nodes import Node
+    from tests.support.k3s.cluster import Cluster
+    from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.

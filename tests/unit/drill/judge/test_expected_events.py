@@ -18,8 +18,8 @@ from drkit.drill.record import (
 )
 from drkit.drill.resolved_scenario import BACKUP, PROMOTED, RESCHEDULED
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
-from tests.unit.drill.judge.record_edits import has_reason, page_drill
-from tests.unit.drill.record_builder import WORKER, RecordBuilder
+from tests.support.drill.record_builder import WORKER, RecordBuilder
+from tests.support.drill.record_edits import has_reason, page_drill
 
 OTHER = "k3s-w2"
 APP = "Deployment/docfast"

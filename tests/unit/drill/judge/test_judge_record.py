@@ -12,8 +12,8 @@ from drkit.common.errors import UsageError
 from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import FORMAT, BeginEntry, InstanceRows, ProbeResult, Recorder, to_line
 from drkit.drill.verdict import INVALID, PASSED
-from tests.unit.drill.judge.record_edits import page_drill
-from tests.unit.drill.record_builder import typical_drill
+from tests.support.drill.record_builder import typical_drill
+from tests.support.drill.record_edits import page_drill
 
 if TYPE_CHECKING:
     from pathlib import Path

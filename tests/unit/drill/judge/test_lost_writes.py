@@ -12,8 +12,8 @@ from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import list_requirements
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
-from tests.unit.drill.judge.record_edits import edit_entries, edit_requests, has_note, has_reason, page_drill
-from tests.unit.drill.record_builder import RecordBuilder, ranges
+from tests.support.drill.record_builder import RecordBuilder, ranges
+from tests.support.drill.record_edits import edit_entries, edit_requests, has_note, has_reason, page_drill
 
 WRITE = "write"
 FIRST, SECOND = "postgres/main-db-1", "postgres/main-db-2"

@@ -16,8 +16,8 @@ from drkit.drill.judge.judge import judge_file, judge_record
 from drkit.drill.record import MAX_LINE_BYTES, ClusterEvent, EndEntry, FaultPhase, ProbeResult, from_line, to_line
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
 from drkit.drill.verdict import INVALID, PASSED
-from tests.unit.drill.judge.record_edits import PAGE, edit_entries, edit_requests, has_reason, page_drill
-from tests.unit.drill.record_builder import RecordBuilder
+from tests.support.drill.record_builder import RecordBuilder
+from tests.support.drill.record_edits import PAGE, edit_entries, edit_requests, has_reason, page_drill
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,8 +20,8 @@ from drkit.drill.record import (
 )
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE
 from drkit.drill.verdict import BALANCER, DETECTION, ENDPOINTS, OTHER, PROMOTION, RECONNECTION, RESCHEDULING, Outage
-from tests.unit.drill.judge.record_edits import fail_requests, page_drill
-from tests.unit.drill.record_builder import WORKER, RecordBuilder
+from tests.support.drill.record_builder import WORKER, RecordBuilder
+from tests.support.drill.record_edits import fail_requests, page_drill
 
 SERVICE = "docfast/docfast"
 

@@ -10,7 +10,7 @@ from drkit.drill import record
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.resolved_scenario import DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP
 from drkit.drill.verdict import DETECTION, OTHER, PROMOTION, RECONNECTION, REPLICATION, OutagePart
-from tests.unit.drill.record_builder import WORKER, RecordBuilder
+from tests.support.drill.record_builder import WORKER, RecordBuilder
 
 NO_SLOTS = "53300 remaining connection slots are reserved"
 

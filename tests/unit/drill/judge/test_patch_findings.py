@@ -9,7 +9,7 @@ from drkit.drill.record import PATCHES_CHECKED
 from drkit.drill.report import verdict_text
 from drkit.drill.resolved_scenario import PATCHES_KEPT
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
-from tests.unit.drill.judge.record_edits import has_note, has_reason, page_drill
+from tests.support.drill.record_edits import has_note, has_reason, page_drill
 
 LOST = "Deployment kube-system/coredns (spec.replicas)"
 

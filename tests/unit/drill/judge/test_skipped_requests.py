@@ -10,8 +10,8 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import ProbeResult, RecordEntry, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP
 from drkit.drill.verdict import INVALID, PASSED, ProbeSeries, Verdict
-from tests.unit.drill.judge.record_edits import PAGE, has_note, has_reason
-from tests.unit.drill.record_builder import LATENCY, RecordBuilder
+from tests.support.drill.record_builder import LATENCY, RecordBuilder
+from tests.support.drill.record_edits import PAGE, has_note, has_reason
 
 
 def _busy_session_entries(latency: float = LATENCY, skipped: int = 2, delay: float = 0.0) -> list[RecordEntry]:

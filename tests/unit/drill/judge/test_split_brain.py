@@ -15,8 +15,8 @@ from drkit.drill.record import OK, BeginEntry
 from drkit.drill.report.verdict_text import list_requirements
 from drkit.drill.resolved_scenario import ONE_PRIMARY, SQL_WRITE
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
-from tests.unit.drill.judge.record_edits import edit_entries, edit_requests, has_reason, page_drill
-from tests.unit.drill.record_builder import NEW_SERVER, OLD_SERVER
+from tests.support.drill.record_builder import NEW_SERVER, OLD_SERVER
+from tests.support.drill.record_edits import edit_entries, edit_requests, has_reason, page_drill
 
 OLD, NEW = "10.42.1.5", "10.42.2.7"
 

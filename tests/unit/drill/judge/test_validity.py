@@ -30,7 +30,7 @@ from drkit.drill.record import (
 from drkit.drill.report.verdict_text import render_verdict_summary
 from drkit.drill.resolved_scenario import CONTROL, CONTROL_PROBE
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
-from tests.unit.drill.judge.record_edits import (
+from tests.support.drill.record_edits import (
     delay_requests,
     edit_entries,
     edit_requests,

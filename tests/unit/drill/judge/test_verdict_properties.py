@@ -14,8 +14,8 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
-from tests.unit.drill.judge.record_edits import fail_requests
-from tests.unit.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
+from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
+from tests.support.drill.record_edits import fail_requests
 
 if TYPE_CHECKING:
     from drkit.drill.record import RecordEntry

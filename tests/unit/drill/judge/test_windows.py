@@ -11,8 +11,8 @@ from drkit.drill.judge.outages import percentile
 from drkit.drill.record import SteadyStateCheck
 from drkit.drill.resolved_scenario import HTTP
 from drkit.drill.verdict import EXCEEDED, INVALID, PASSED
-from tests.unit.drill.judge.record_edits import PAGE, edit_entries, fail_requests, has_note, has_reason, page_drill
-from tests.unit.drill.record_builder import typical_drill
+from tests.support.drill.record_builder import typical_drill
+from tests.support.drill.record_edits import PAGE, edit_entries, fail_requests, has_note, has_reason, page_drill
 
 
 def test_typical_drill_passes() -> None:

@@ -12,10 +12,10 @@ from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
 from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, RecordEntry, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import TCP, Probe
 from drkit.drill.verdict import EXCEEDED, PASSED
-from tests.unit.drill.probes.fake_servers import Target, postgresql
-from tests.unit.drill.probes.probe_runner import run_probes, run_punctually
+from tests.support.drill.fake_servers import Target, postgresql
+from tests.support.drill.probe_runner import run_probes, run_punctually
+from tests.support.drill.record_builder import RecordBuilder
 from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
-from tests.unit.drill.record_builder import RecordBuilder
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -27,8 +27,8 @@ from drkit.drill.resolved_scenario import (
     Probe,
 )
 from drkit.postgres.database_access import NetworkDatabase
-from tests.lab.tcp_proxy import cutting_proxy
-from tests.unit.drill.probes.standby import standby
+from tests.support.postgres.standby import standby
+from tests.support.tcp_proxy import cutting_proxy
 from tests.unit.drill.probes.test_prober import read_results, until
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from drkit.drill.probes.probe_client import TunnelAddresses
 from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.probes.sql_clients import create_sql_write_client
 from drkit.drill.record import FAILED, OK, SkippedRequest, read_record
-from tests.unit.drill.probes import fake_servers
-from tests.unit.drill.probes.fake_servers import SILENT, Target
-from tests.unit.drill.probes.probe_runner import TIMEOUT, run_probes, run_punctually
+from tests.support.drill import fake_servers
+from tests.support.drill.fake_servers import SILENT, Target
+from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ import pytest
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import DATABASE, TABLE
-from tests.lab.fake_pod import LocalPod
+from tests.support.kube.fake_pod import LocalPod
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -24,8 +24,8 @@ from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
-from tests.lab import waiting
-from tests.lab.processes import command_line, environment, is_alive
+from tests.support import waiting
+from tests.support.processes import command_line, environment, is_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,9 +22,9 @@ from drkit.drill.probes.sql_clients import (
     create_sql_write_client,
 )
 from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN
-from tests.lab.waiting import until
+from tests.support.drill.probe_runner import run_probes
+from tests.support.waiting import until
 from tests.unit.drill.probes.conftest import TLS_NAME
-from tests.unit.drill.probes.probe_runner import run_probes
 
 if TYPE_CHECKING:
     from pathlib import Path

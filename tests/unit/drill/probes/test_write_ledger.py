@@ -15,8 +15,8 @@ from drkit.drill.record import Recorder
 from drkit.postgres.connection import Dsn
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
-from tests.lab.fake_pod import LocalPod
-from tests.unit.drill.probes.standby import standby
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres.standby import standby
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

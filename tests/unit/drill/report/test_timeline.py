@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from drkit.drill import record
 from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ClusterEvent, ProbeResult, SkippedRequest
 from drkit.drill.report import timeline, timeline_rows
-from tests.unit.drill.report import example
+from tests.support.drill import example
 
 _EVERY = 0.1
 _OUTCOMES = st.lists(st.sampled_from([OK, OK, OK, FAILED, UNKNOWN]), min_size=1, max_size=3 * timeline_rows.MAX_CELLS)

@@ -16,8 +16,7 @@ from drkit.drill.judge.judge import judge_record
 from drkit.drill.report import trend, verdict_text
 from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
-from tests.unit.drill import record_builder
-from tests.unit.drill.report import example
+from tests.support.drill import example, record_builder
 from tests.unit.drill.report.test_verdict_text import EVIL
 
 if TYPE_CHECKING:

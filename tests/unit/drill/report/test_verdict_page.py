@@ -13,8 +13,8 @@ from drkit.drill import record
 from drkit.drill.record import BeginEntry, ClusterEvent
 from drkit.drill.report import timeline, verdict_page
 from drkit.drill.verdict import BALANCER, DETECTION, PASSED, Verdict
-from tests import html_checks
-from tests.unit.drill.report import example
+from tests.support import html_checks
+from tests.support.drill import example
 from tests.unit.drill.report.test_verdict_text import EVIL
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
-from tests.unit.drill.report import example
+from tests.support.drill import example
 
 if TYPE_CHECKING:
     from drkit.drill.verdict import Verdict

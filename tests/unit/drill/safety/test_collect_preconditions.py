@@ -32,8 +32,8 @@ from drkit.drill.refusals import BackupAge, EtcdMemberHealth, Preconditions, fin
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.points.catalog import Catalog
 from drkit.restore.objects.suspend_workloads import suspend
-from tests.contract.api_server import MemoryApi, memory_api, resource
-from tests.unit.builders import NOON, failed, point, source
+from tests.support.builders import NOON, failed, point, source
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -18,8 +18,8 @@ from drkit.drill import cluster_watcher, record
 from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
 from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
-from tests.contract.api_server import NAMESPACES, MemoryApi, memory_api, resource
-from tests.lab.waiting import until
+from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

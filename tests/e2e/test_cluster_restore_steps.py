@@ -1,0 +1,327 @@
+"""The API steps of a cluster restore: apply, suspend, patch, resume and verify objects.
+
+These tests use real API servers without nodes. See ``tests.e2e.test_restore_cluster`` for restores with nodes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from importlib import resources
+from threading import Timer
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from drkit.cluster import lease
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
+from drkit.cluster.nodes.inventory import LocalNode
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.patch_section import ObjectPatch
+from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
+from drkit.common.progress import PlainReporter
+from drkit.points.descriptor import OK, SourceEntry
+from drkit.restore.context import RestoreContext
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
+from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
+from drkit.restore.nodes.node_steps import NodeSteps
+from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
+from drkit.restore.objects.suspend_workloads import suspend
+from drkit.restore.request import RestoreRequest
+from tests.support.kube import sample_objects
+from tests.support.lab.planes import Plane, plane
+from tests.support.vault.memory_vault import MemoryVault
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.cluster.kube.api import Object
+    from drkit.restore.engine.executor import StepAction
+    from drkit.restore.nodes.node_steps import NodeSetups
+    from drkit.restore.nodes.server_access import TargetMachines
+    from tests.support.kube.manifest_export import Exported
+
+
+# Building the control plane needs the same tools as the lab.
+pytestmark = [pytest.mark.lab, pytest.mark.xdist_group("control-plane")]
+
+RESTORE = "20260301t120000z-abc123"
+DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
+CRON = "/apis/batch/v1/namespaces/shop/cronjobs/nightly"
+CLUSTERS = "/apis/postgresql.cnpg.io/v1/clusters"
+POOLERS = "/apis/postgresql.cnpg.io/v1/poolers"
+
+
+def deployment(name: str, replicas: int, url: str = "") -> Object:
+    """Return a Deployment whose pods get ``url`` as their database address."""
+    labels = {"app": name}
+    env = [{"name": "DATABASE_URL", "value": url}] if url else []
+    spec = {"containers": [{"name": "app", "image": "example.com/app:1", "env": env}]}
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": name, "namespace": "shop"},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": spec},
+        },
+    }
+
+
+def objects() -> list[Object]:
+    """Return applications with and without a database, a CronJob, and a PostgreSQL cluster with a pooler."""
+    job = {"restartPolicy": "Never", "containers": [{"name": "job", "image": "example.com/job:1"}]}
+    cron = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": {"spec": job}}}}
+    in_shop = {"namespace": "shop"}
+    pooler = {"cluster": {"name": "db"}, "instances": 1, "type": "rw", "pgbouncer": {"poolMode": "session"}}
+    return [
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}},
+        deployment("web", 3, "postgres://app@db-rw/app"),
+        deployment("static", 2),
+        {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "nightly", **in_shop}, "spec": cron},
+        {
+            "apiVersion": "postgresql.cnpg.io/v1",
+            "kind": "Cluster",
+            "metadata": {"name": "db", **in_shop},
+            "spec": {"instances": 1, "imageName": "example.com/postgresql:17", "storage": {"size": "1Gi"}},
+        },
+        {
+            "apiVersion": "postgresql.cnpg.io/v1",
+            "kind": "Pooler",
+            "metadata": {"name": "db-pooler", **in_shop},
+            "spec": pooler,
+        },
+    ]
+
+
+@pytest.fixture(scope="module")
+def exported() -> Iterator[Exported]:
+    """Export a cluster that contains the sample objects."""
+    with plane() as old:
+        definitions = (resources.files("drkit.lab.cnpg") / "crds.yaml").read_text(encoding="utf-8")
+        old.kubectl("apply", "--server-side", "-f", "-", stdin=definitions)
+        for plural in ("clusters", "poolers"):
+            old.kubectl("wait", "--for=condition=Established", f"crd/{plural}.postgresql.cnpg.io")
+        old.make(objects())
+        yield old.export()
+
+
+@pytest.fixture
+def new_cluster() -> Iterator[Plane]:
+    with plane() as cluster:
+        yield cluster
+
+
+@dataclass
+class FakeJournal:
+    """An in-memory record of what actions report."""
+
+    records: list[dict[str, Any]]
+
+    @property
+    def journal(self) -> Any:
+        return SimpleNamespace(restore=RESTORE)
+
+    def write(self, **record: Any) -> None:
+        self.records.append(record)
+
+    def texts(self, kind: str) -> list[str]:
+        return [record["value"] for record in self.records if record["message_type"] == kind]
+
+
+@dataclass
+class ActionRunner:
+    """A runner for individual restore actions."""
+
+    actions: dict[str, StepAction]
+    journal: FakeJournal
+    results: dict[str, dict[str, Any]] = field(default_factory=dict)
+    unrestored: list[tuple[str, str, str]] = field(default_factory=list)
+
+    def run(self, action: str, details: StepDetails | None = None) -> dict[str, Any]:
+        with PlainReporter().task(action) as task:
+            step = Step(action, action, "", details=details or PendingDataDetails())
+            call = StepCall(step, cast("Any", self.journal), is_retry=False, results=self.results, task=task)
+            self.results[action] = dict(self.actions[action].run(call) or {})
+            self.unrestored = call.unrestored
+            return self.results[action]
+
+
+@contextmanager
+def action_runner(exported: Exported, cluster: Plane, **options: Any) -> Iterator[ActionRunner]:
+    """Yield a runner that restores ``exported`` to ``cluster`` in manifests mode."""
+    digest, size = hashlib.sha256(exported.archive).hexdigest(), len(exported.archive)
+    entry = SourceEntry("manifests", "manifests", "cluster", OK, "one", path="manifests.tar", size=size, sha256=digest)
+    entry.details.update(exported.details)
+    config = Config.model_validate({"vaults": {"cluster": {"url": "x", "passphrase": {"env": "X"}}}})
+    plan = RestorePlan("new", (), (), mode="manifests", request=RestoreRequest(**options))
+    vaults = {"cluster": MemoryVault("cluster")}
+    vaults["cluster"].create()
+    vaults["cluster"].store_files(entry.archive, {entry.path: exported.archive})
+    sources = {"manifests": entry}
+    context = RestoreContext(plan, config, vaults, sources, {}, clock=SystemClock(), reporter=PlainReporter())
+    machines = cast("TargetMachines", SimpleNamespace(planned={}))
+    api = cast("AdminApi", SimpleNamespace(api=lambda _: cluster.api))
+    with ExitStack() as stack:
+        backed_up = BackedUpObjects(vaults, sources, plan.request, stack)
+        startup = NodeSteps(context, machines, cast("NodeSetups", None), api)
+        yield ActionRunner(
+            {**startup.actions(), **ObjectSteps(context, machines, backed_up, api).actions()}, FakeJournal([])
+        )
+
+
+def replicas(cluster: Plane, namespace: str = "shop") -> dict[str, int]:
+    """Return the desired replica count of each Deployment."""
+    listing = cluster.objects(DEPLOYMENTS.replace("shop", namespace))
+    return {obj["metadata"]["name"]: obj["spec"]["replicas"] for obj in listing}
+
+
+def test_database_clients_stay_suspended_until_released(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster) as runner:
+        first = runner.run("apply")
+        assert replicas(new_cluster) == {"web": 0, "static": 2}
+        assert new_cluster.api.get(CRON)["spec"]["suspend"] is True
+        assert new_cluster.objects(CLUSTERS) == new_cluster.objects(POOLERS) == []
+        assert first["excluded"] == 2
+        assert new_cluster.api.get("/api/v1/namespaces/kube-system/configmaps/drkit-restore")["data"] == {
+            "restore": RESTORE
+        }
+        assert runner.run("apply")["applied"] == 0
+        # The step that recreates the PostgreSQL cluster normally does this.
+        new_cluster.make([suspend(obj) for obj in objects() if obj["kind"] == "Pooler"])
+        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [0]
+        released = ["CronJob shop/nightly", "Deployment shop/web", "Pooler shop/db-pooler"]
+        assert sorted(runner.run("resume-workloads")["resumed"]) == released
+        assert [pooler["spec"]["instances"] for pooler in new_cluster.objects(POOLERS)] == [1]
+        assert replicas(new_cluster) == {"web": 3, "static": 2}
+        assert runner.run("resume-workloads")["resumed"] == []
+        compared = runner.run("objects")
+        assert compared["objects"]["apps/deployments"] == 2
+        assert runner.journal.texts("warning") == []
+
+
+def test_missing_object_is_named_and_changed_object_warns(
+    exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
+    with action_runner(exported, new_cluster) as runner:
+        runner.run("apply")
+        runner.run("resume-workloads")
+        runner.run("objects")
+        assert [subject for subject, _, _ in runner.unrestored] == ["Pooler shop/db-pooler"]
+        new_cluster.make([obj for obj in objects() if obj["kind"] == "Pooler"])
+        new_cluster.kubectl("scale", "deployment", "static", "-n", "shop", "--replicas=5")
+        runner.run("objects")
+        assert runner.journal.texts("warning") == [
+            "apps/deployments shop/static differs from the backup: spec.replicas changed"
+        ]
+
+
+def operator() -> list[Object]:
+    """Return a Deployment that counts as an operator because of its cluster-wide permissions."""
+    definition, rbac = sample_objects.definition("late"), "rbac.authorization.k8s.io"
+    rules = [{"apiGroups": [definition["spec"]["group"]], "resources": ["*"], "verbs": ["*"]}]
+    subjects = [{"kind": "ServiceAccount", "name": "default", "namespace": "shop"}]
+    role = {"apiGroup": rbac, "kind": "ClusterRole", "name": "late"}
+    header = {"apiVersion": f"{rbac}/v1", "metadata": {"name": "late"}}
+    return [
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}},
+        definition,
+        {**header, "kind": "ClusterRole", "rules": rules},
+        {**header, "kind": "ClusterRoleBinding", "roleRef": role, "subjects": subjects},
+        deployment("operator", 1),
+    ]
+
+
+def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+    with plane() as old:
+        old.make(operator())
+        exported = old.export()
+    monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 2.0)
+    with action_runner(exported, new_cluster) as runner:
+        runner.run("apply")
+        runner.run("resume-workloads")
+        assert runner.run("objects")["operators"] == []
+        (warning,) = runner.journal.texts("warning")
+        assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
+        assert warning.endswith(", after 2 s of waiting")
+        monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 60.0)
+        # Without nodes, a Deployment only becomes ready by scaling to zero.
+        scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
+        scaled.start()
+        assert runner.run("objects")["operators"] == ["Deployment shop/operator"]
+        scaled.join()
+
+
+def test_cluster_of_another_restore_is_refused(exported: Exported, new_cluster: Plane) -> None:
+    record = {"metadata": {"name": "drkit-restore", "namespace": "kube-system"}, "data": {"restore": "another"}}
+    new_cluster.make([{"apiVersion": "v1", "kind": "ConfigMap", **record}])
+    with (
+        action_runner(exported, new_cluster) as runner,
+        pytest.raises(TargetNotEmpty, match="belongs to restore another"),
+    ):
+        runner.run("apply")
+    assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
+
+
+def test_namespace_is_restored_under_another_name(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster, namespaces=(("shop", "store"),)) as runner:
+        runner.run("apply")
+        assert replicas(new_cluster, "store") == {"web": 0, "static": 2}
+        assert "shop" not in {namespace["metadata"]["name"] for namespace in new_cluster.objects("/api/v1/namespaces")}
+        runner.run("resume-workloads")
+        assert replicas(new_cluster, "store") == {"web": 3, "static": 2}
+
+
+def test_declared_patches_are_idempotent_and_errors_name_their_index(exported: Exported, new_cluster: Plane) -> None:
+    with action_runner(exported, new_cluster) as runner:
+        runner.run("apply")
+    patch = {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"namespace": "shop", "name": "static"},
+        "spec": {"replicas": 7},
+    }
+    declared = ObjectPatch.model_validate(patch)
+    for _ in range(2):
+        assert reapply_patches(new_cluster.api, [declared]) == ["Deployment shop/static"]
+    assert replicas(new_cluster)["static"] == 7
+    assert new_cluster.api.get(f"{DEPLOYMENTS}/static")["spec"]["template"]["spec"]["containers"][0]["image"]
+    absent = ObjectPatch.model_validate({**patch, "metadata": {"namespace": "shop", "name": "absent"}})
+    with pytest.raises(RestoreFailed, match=r"patches\[1\]: Deployment shop/absent: object not found"):
+        reapply_patches(new_cluster.api, [declared, absent])
+    with pytest.raises(ConfigurationError, match=r"patches\[0\]"):
+        reapply_patches(new_cluster.api, [ObjectPatch.model_validate({**patch, "kind": "Unheard"})])
+
+
+def test_unreachable_api_port_is_tunneled_through_the_server(new_cluster: Plane) -> None:
+    node = LocalNode("server-1")
+    with ExitStack() as stack:
+        route = ApiHost(node, "127.0.0.2", str(new_cluster.running.kubeconfig), direct=True)  # nothing listens there
+        closed = AdminApi(lambda _: route, stack, needs_lease=False)
+        assert closed.api(cast("Any", None)).get("/api/v1/namespaces/kube-system")["metadata"]["name"] == "kube-system"
+        assert closed.api(cast("Any", None)) is closed.api(cast("Any", None))
+
+
+def test_restore_and_drill_exclude_each_other_on_a_live_cluster(new_cluster: Plane) -> None:
+    route = ApiHost(LocalNode("server-1"), "127.0.0.1", str(new_cluster.running.kubeconfig))
+    api, notes = connect(new_cluster.running.access, FAIL_FAST_LIMITS), list[str]()
+    call = cast("Any", SimpleNamespace(restore="20260301T040000Z-abcdef", note=notes.append))
+    with ExitStack() as stack, lease.acquire_lease(api, "drill worker-down"):
+        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        with pytest.raises(ClusterBusy, match="drill worker-down"):
+            live_cluster.api(call)
+        assert "drill worker-down" in notes[0]
+    with ExitStack() as stack:
+        live_cluster = AdminApi(lambda _: route, stack, needs_lease=True)
+        assert live_cluster.api(call) is live_cluster.api(call)
+        holder = lease.read_holder(api)
+        assert holder is not None
+        assert holder.operation == "restore 20260301T040000Z-abcdef"
+    assert lease.read_holder(api) is None

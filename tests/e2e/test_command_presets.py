@@ -1,0 +1,255 @@
+"""Each preset backs up a real server, and restores the dump into a new one."""
+
+from __future__ import annotations
+
+import getpass
+import io
+import json
+import shutil
+import socket
+import sqlite3
+import struct
+import subprocess
+import sys
+import threading
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.cluster.commands.presets import count_records
+from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
+from drkit.lab.ports import free_port
+from drkit.restore.plan.rebuild_spec import MANIFESTS
+from tests.support.kube.command_pod import CommandPod, command_pod
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+PASSWORD = """p'a"s $w#rd"""
+MARIADB = (
+    *("mariadb-server-core", "mariadb-server", "mariadb-client-core", "mariadb-client"),
+    *("liburing2", "libpmem1", "libndctl6", "libdaxctl1", "libnuma1", "libkmod2", "libncurses6", "libedit2", "libaio1"),
+)
+SHOP = r"""
+CREATE DATABASE `my shop` CHARACTER SET utf8mb4; USE `my shop`;
+CREATE TABLE orders (id INT PRIMARY KEY, note LONGTEXT, data BLOB, twice INT AS (id * 2));
+INSERT INTO orders (id, note, data)
+  VALUES (1, '🙂 ''),(; \\', 0x00ff27), (2, REPEAT('(\\''', 600000), ''), (3, 'a\n;', NULL);
+CREATE TABLE `log (1)` (id INT);
+CREATE TRIGGER logged AFTER INSERT ON orders FOR EACH ROW INSERT INTO `log (1)` VALUES (NEW.id);
+CREATE PROCEDURE total() SELECT COUNT(*) FROM orders;
+CREATE ROLE reader; GRANT SELECT, EXECUTE ON `my shop`.* TO reader;
+CREATE USER app@localhost IDENTIFIED BY 'app'; GRANT reader TO app@localhost; GRANT SELECT ON orders TO app@localhost;
+CREATE DEFINER = app@localhost VIEW recent AS SELECT id, MD5(note), HEX(data), twice FROM orders;
+"""
+
+
+@pytest.fixture
+def pod(tmp_path: Path) -> Iterator[CommandPod]:
+    with command_pod(tmp_path) as running:
+        yield running
+
+
+@contextmanager
+def server(pod: CommandPod, ready: str, *argv: str) -> Iterator[Path]:
+    """Run a server until the block ends, then kill it. Yield its log."""
+    log = pod.scratch / "server.log"
+    with log.open("wb") as output, subprocess.Popen(argv, env=pod.env, stdout=output, stderr=output) as child:
+        try:
+            until(lambda: ready in log.read_text() or child.poll() is not None, 300, 0.1)
+            assert child.poll() is None, log.read_text()
+            yield log
+        finally:
+            child.kill()
+
+
+def use_programs(pod: CommandPod, prefix: Path) -> None:
+    pod.env["PATH"] = f"{prefix}/bin:{prefix}/sbin:/usr/bin:/bin"
+
+
+def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
+    with pod.vault.open("archive") as reader:
+        dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
+    with pytest.raises(VerificationFailed):
+        count_records(preset, io.BytesIO(dump[: len(dump) // 2]))
+
+
+@contextmanager
+def sql_server(pod: CommandPod, preset: str, data: Path) -> Iterator[None]:
+    options = ["--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
+    if preset == "mysql":
+        use_programs(pod, ensure_conda_environment("mysql-8.4", ["mysql-server 8.4.*", "mysql-client 8.4.*"]))
+        pod.run("mysqld", *options, "--initialize-insecure")
+        options += ["--mysqlx=OFF", "--gtid-mode=ON", "--enforce-gtid-consistency"]
+    else:
+        if debian_mirror() is None:
+            pytest.skip("MariaDB comes from Debian")
+        root = ensure_debian_files("mariadb-10.11", MARIADB, "bookworm")
+        use_programs(pod, root / "usr")
+        pod.env["LD_LIBRARY_PATH"] = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
+        options.append(f"--basedir={root}/usr")
+        pod.run("mariadb-install-db", *options, "--auth-root-authentication-method=normal", "--skip-test-db")
+    pod.env["MYSQL_UNIX_PORT"] = str(pod.scratch / "s")
+    with server(
+        pod, "ready for connections", f"{preset}d", *options, "--bind-address=127.0.0.1", f"--port={free_port()}"
+    ):
+        quoted = PASSWORD.replace("'", "''")
+        pod.run(preset, "-uroot", stdin=f"ALTER USER root@localhost IDENTIFIED BY '{quoted}'")
+        yield
+
+
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
+    root = (preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N")
+    read = (preset, "-uapp", "-papp", "my shop", "-e", "SET ROLE reader; SELECT * FROM recent; CALL total()")
+    with sql_server(pod, preset, tmp_path / "old"):
+        pod.run(*root, stdin=SHOP)
+        before = pod.run(*read)
+        with pytest.raises(SourceFailed, match="Access denied"):
+            pod.back_up(preset=preset)
+        (tmp_path / "password").write_text(PASSWORD + "\n")
+        pod.env[f"{preset.upper()}_ROOT_PASSWORD_FILE"] = str(tmp_path / "password")
+        entry = pod.back_up(preset=preset)
+    assert entry.details["counts"] == {"my shop.orders": 3, "my shop.log (1)": 0}
+    assert_truncation_is_detected(pod, "mysql")
+    with sql_server(pod, preset, tmp_path / "new"):
+        for _ in range(2):
+            assert not pod.restore(entry, MANIFESTS)
+            assert pod.run(*read) == before
+            assert pod.run(*root, "my shop", stdin="INSERT INTO orders (id) VALUES (4); SELECT * FROM `log (1)`") == "4"
+
+
+@pytest.mark.parametrize(("preset", "version"), [("redis", "7.4"), ("valkey", "9.0")])
+def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: str) -> None:
+    use_programs(pod, ensure_conda_environment(f"{preset}-{version}", [f"{preset}-server {version}.*"]))
+    port = str(free_port())
+    pod.env |= {f"{preset.upper()}_PASSWORD": PASSWORD, "REDIS_PORT_NUMBER": port}
+    cli = (f"{preset}-cli", "-p", port, "-a", PASSWORD)
+    start = ["Ready to accept", f"{preset}-server", "--bind", "127.0.0.1", "--port", port, "--dir", str(tmp_path)]
+    start += ["--requirepass", PASSWORD, "--repl-diskless-sync-delay", "0"]
+    with server(pod, *start):
+        pod.run(*cli, stdin="set a 1\nset session x ex 86400\nselect 3\nrpush queue x y\n")
+        entry = pod.back_up(preset=preset)
+    assert entry.details["counts"] == {"db0": 1, "db3": 1}
+    start += ["--appendonly", "yes", *(["--masterauth", PASSWORD] if preset == "redis" else [])]
+    with server(pod, *start):
+        pod.run(*cli, "set", "stale", "1")
+        assert not pod.restore(entry, MANIFESTS)
+        assert pod.run(*cli, "set", "writable", "1") == "OK"
+    with server(pod, *start):
+        assert pod.run(*cli, stdin="get a\nexists stale\nselect 3\nlrange queue 0 -1\n").split() == [
+            "1",
+            "0",
+            "OK",
+            "x",
+            "y",
+        ]
+        assert int(pod.run(*cli, "ttl", "session")) > 0
+    assert not pod.warnings
+
+
+def bson(document: dict[str, object]) -> bytes:
+    """Encode strings, lists and documents: the packages have no MongoDB shell."""
+    body = b""
+    for key, value in document.items():
+        if isinstance(value, str):
+            body += b"\2%b\0%b%b\0" % (key.encode(), struct.pack("<i", len(value) + 1), value.encode())
+        elif isinstance(value, list):
+            body += b"\4%b\0%b" % (key.encode(), bson({str(index): item for index, item in enumerate(value)}))
+        else:
+            assert isinstance(value, dict)
+            body += b"\3%b\0%b" % (key.encode(), bson(value))
+    return struct.pack("<i", len(body) + 5) + body + b"\0"
+
+
+def mongo_command(port: int, **command: object) -> bool:
+    document = bson({**command, "$db": "admin"})
+    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as reply:
+        connection.sendall(struct.pack("<5ib", len(document) + 21, 1, 0, 2013, 0, 0) + document)  # OP_MSG
+        return b"\1ok\0" + struct.pack("<d", 1) in reply.read(int.from_bytes(reply.read(4), "little") - 4)
+
+
+@contextmanager
+def mongo_server(pod: CommandPod, data: Path, *, replica_set: bool) -> Iterator[list[str]]:
+    use_programs(pod, ensure_conda_environment("mongodb-8.0", ["mongodb 8.0.*", "mongo-tools 100.13.*"]))
+    port = free_port()
+    pod.env |= {
+        "MONGO_INITDB_ROOT_USERNAME": "admin",
+        "MONGO_INITDB_ROOT_PASSWORD": PASSWORD,
+        "MONGODB_PORT_NUMBER": str(port),
+    }
+    data.mkdir()
+    (data / "key").touch(0o600)
+    (data / "key").write_text("sharedkey")
+    options = ["--replSet=rs", f"--keyFile={data}/key"] if replica_set else ["--auth"]
+    with server(
+        pod, "Waiting for connections", "mongod", f"--dbpath={data}", f"--port={port}", "--nounixsocket", *options
+    ):
+        assert not replica_set or mongo_command(port, replSetInitiate={})
+        until(lambda: mongo_command(port, createUser="admin", pwd=PASSWORD, roles=["root"]), every=0.2)
+        yield [
+            f"--host=127.0.0.1:{port}",
+            "-uadmin",
+            f"--password={PASSWORD}",
+            "--authenticationDatabase=admin",
+            "-dshop",
+            "-corders",
+        ]
+
+
+@pytest.mark.parametrize("replica_set", [False, True])
+def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
+    with mongo_server(pod, tmp_path / "old", replica_set=replica_set) as login:
+        pod.run("mongofiles", *login[:-1], "put", __file__)  # creates indexes
+        pod.run("mongoimport", *login, stdin="\n".join(json.dumps({"_id": n, "note": "🙂"}) for n in range(500)))
+        before = pod.run("mongoexport", *login, "--sort={_id:1}")
+        entry = pod.back_up(preset="mongodb")
+    assert entry.details["counts"] == {"shop.orders": 500, "shop.fs.files": 1, "shop.fs.chunks": 1}
+    assert entry.details["oplog"] == replica_set
+    assert_truncation_is_detected(pod, "mongodb")
+    with mongo_server(pod, tmp_path / "new", replica_set=replica_set) as login:
+        for _ in range(2):
+            assert not pod.restore(entry, MANIFESTS)
+            assert pod.run("mongoexport", *login, "--sort={_id:1}") == before
+        pod.run("mongodump", *login[:-1], f"--out={tmp_path}/out")
+        assert "filename_1_uploadDate_1" in (tmp_path / "out/shop/fs.files.metadata.json").read_text()
+    assert not pod.warnings
+
+
+@pytest.mark.parametrize("tool", ["sqlite3", "python3"])
+def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Path, tool: str) -> None:
+    programs = {name: shutil.which(name) for name in ("sh", "cat", "rm", "mktemp", "head", "wc")}
+    programs[tool] = (
+        sys.executable if tool == "python3" else f"{ensure_conda_environment('sqlite-3', ['sqlite 3.*'])}/bin/sqlite3"
+    )
+    for name, target in programs.items():
+        (tmp_path / name).symlink_to(str(target))
+    pod.env["PATH"] = str(tmp_path)
+    path, done = tmp_path / "app's data.db", threading.Event()
+    with closing(sqlite3.connect(path, check_same_thread=False, timeout=60)) as app:
+        app.create_collation("own", lambda left, right: (left > right) - (left < right))
+        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE a (x); CREATE TABLE b (x TEXT COLLATE own UNIQUE)")
+
+        def write() -> None:
+            while not done.wait(0.001):
+                app.executescript("BEGIN; INSERT INTO a VALUES (zeroblob(20000)); INSERT INTO b VALUES (random()); END")
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            until(lambda: app.total_changes > 200)
+            entry = pod.back_up(preset="sqlite", path=str(path))
+        finally:
+            done.set()
+            writer.join()
+        counts = entry.details["counts"]
+        assert counts["a"] == counts["b"] >= 100
+        assert_truncation_is_detected(pod, "sqlite")
+        app.executescript("DROP TABLE a")
+        assert not pod.restore(entry)
+        assert app.execute("SELECT count(*) FROM a").fetchone() == (counts["a"],)

@@ -1,0 +1,268 @@
+"""End-to-end drills on the lab cluster, with a test for each kind of verdict."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import signal
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.support.lab.cluster_queries import cluster_status
+from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
+from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl, ssh
+from tests.support.site import finish
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.support.lab.lab_commands import LabUser
+    from tests.support.site import CommandResult
+
+
+pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
+
+_NO_OP_NFT = """#!/bin/sh
+# Looks and checks as ever; who asks for a table gets the word that it is there.
+case "$*" in *list*|*--check*) exec /usr/sbin/nft.real "$@";; esac
+exit 0
+"""
+
+
+@pytest.fixture
+def runner(workload: Lab, lab_user: LabUser) -> Iterator[DrillRunner]:
+    """Yield a drill runner, and wait for a healthy cluster before and after the test."""
+    runner = DrillRunner(workload, lab_user)
+    runner.wait_until_healthy()
+    yield runner
+    runner.remove_scenarios()
+    runner.wait_until_healthy()
+
+
+def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) -> dict[str, Any]:
+    return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
+
+
+def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -> None:
+    before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    status, verdict = runner.run("primary-pod-killed")
+    assert status in {PASSED, EXCEEDED}, verdict["reasons"]
+    promoted = [event["subject"] for event in verdict["recoveries"] if event["kind"] == "promoted"]
+    assert promoted
+    assert before not in promoted[0]
+    (ledger,) = verdict["ledgers"]
+    assert ledger["acknowledged"] > 0
+    assert not ledger["lost"]
+    assert not ledger["two_primaries"]
+    for entry in verdict["series"]:
+        if entry["window"] is not None:
+            assert (entry["longest"] > entry["window"]) == (entry["beyond"] > 0)
+    assert any(entry["failed"] for entry in verdict["series"])
+    assert "stand-in" in " ".join(verdict["notes"])
+    for path in verdict["files"].values():
+        assert Path(path).stat().st_size
+    # The verdict is reproducible from the record.
+    report = runner.run_command("report", verdict["files"]["record"]).json()
+    assert {key: report[key] for key in ("outcome", "reasons", "series")} == {
+        key: verdict[key] for key in ("outcome", "reasons", "series")
+    }
+
+
+@pytest.fixture
+def slow_to_start(runner: DrillRunner) -> Iterator[None]:
+    """Delay the readiness of the single-replica application by three seconds."""
+
+    def delay(seconds: int) -> None:
+        probe = {"name": "app", "readinessProbe": {"initialDelaySeconds": seconds}}
+        patch = {"spec": {"template": {"spec": {"containers": [probe]}}}}
+        deployment = ("-n", "docfast-staging", "deployment/docfast-staging")
+        assert kubectl(runner.lab, "patch", *deployment, "-p", json.dumps(patch)).status == 0
+        assert kubectl(runner.lab, "rollout", "status", *deployment, "--timeout=100s").status == 0
+
+    delay(3)
+    yield
+    delay(0)
+
+
+@pytest.mark.usefixtures("slow_to_start")
+def test_application_with_a_single_replica_exceeds_its_window(runner: DrillRunner) -> None:
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
+        "single-replica",
+        f"""
+title: The only pod of an application is deleted
+steady: {{for: 5s}}
+probes:
+  - {{kind: http, name: alone, url: "http://docfast-staging.{zone}/health", window: 0.5, session: false}}
+  - {{kind: http, name: replicated, url: "http://docfast.{zone}/health", window: 10s, session: false}}
+faults:
+  - fault: delete-pod
+    on: {{pod: any, namespace: docfast-staging, labels: {{app: docfast-staging}}}}
+    options: {{grace: 0}}
+    lasts: 20s
+""",
+    )
+    status, verdict = runner.run("single-replica")
+    assert status == EXCEEDED, verdict["reasons"]
+    assert probe_series(verdict, "alone")["beyond"] > 0
+    assert probe_series(verdict, "replicated")["beyond"] <= 0
+
+
+@pytest.fixture
+def asynchronous(runner: DrillRunner) -> Iterator[None]:
+    """Switch the sample workload to asynchronous replication during the test."""
+    assert set_synchronous_mode(runner, "false").status == 0
+    yield
+    runner.wait_until_healthy()
+    assert set_synchronous_mode(runner, "true").status == 0
+
+
+def set_synchronous_mode(runner: DrillRunner, synchronously: str) -> CommandResult:
+    primary = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    arguments = ["edit-config", "--force", "--set", f"synchronous_mode={synchronously}"]
+    patroni = ["patronictl", "-c", "/etc/cnpg-stand-in/patroni.yml", *arguments]
+    return kubectl(runner.lab, "exec", "-n", "postgres", primary, "-c", "postgres", "--", *patroni)
+
+
+@pytest.mark.usefixtures("asynchronous")
+def test_writes_acknowledged_by_an_isolated_primary_count_as_lost(runner: DrillRunner) -> None:
+    runner.write_scenario(
+        "split",
+        """
+title: The primary's node is isolated from its peers, with clients on that node
+steady: {for: 5s}
+probes:
+  - {kind: sql-write, name: local, through: service, via: affected, window: 600s}
+faults:
+  - {fault: isolate, on: {node: worker-with-primary}, lasts: 75s}
+hold: [no acknowledged write lost]
+settle: 5m
+""",
+    )
+    status, verdict = runner.run("split")
+    assert status == WRITES_LOST, verdict["reasons"]
+    (ledger,) = verdict["ledgers"]
+    assert ledger["lost"]
+    assert str(len(ledger["lost"])) in verdict["reasons"][0]
+
+
+def test_stalled_prober_makes_the_drill_invalid(runner: DrillRunner) -> None:
+    child = runner.start_until_fault("primary-pod-killed")
+    prober = find_process(child.pid, "drkit.drill.probes")
+    os.kill(prober, signal.SIGSTOP)
+    try:
+        # The prober's lag cannot be observed from outside, so wait for a fixed time.
+        with pytest.raises(subprocess.TimeoutExpired):
+            child.wait(3.0)
+    finally:
+        os.kill(prober, signal.SIGCONT)
+    result = finish(child, COLD_START_SECONDS)
+    assert result.status == INVALID, result.out
+    assert "late" in " ".join(result.json()["verdicts"][0]["reasons"])
+
+
+def find_process(parent: int, argument: str) -> int:
+    """Return the descendant of ``parent`` whose command line contains ``word``."""
+    output = subprocess.run(["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
+    rows = [line.split(None, 2) for line in output.splitlines()]
+    family = {parent}
+    for _ in range(4):
+        family |= {int(pid) for pid, ppid, _ in rows if int(ppid) in family}
+    return next(int(pid) for pid, _, args in rows if int(pid) in family and argument in args and "setpriv" not in args)
+
+
+def test_fault_without_effect_makes_the_drill_invalid(runner: DrillRunner) -> None:
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
+        "idle",
+        f"""
+title: Nothing happens
+steady: {{for: 3s}}
+probes:
+  - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}
+faults:
+  - {{fault: isolate, on: {{node: worker, name: agent-1}}, lasts: 10s}}
+""",
+    )
+    fake = base64.b64encode(_NO_OP_NFT.encode()).decode()
+    nft = "/usr/sbin/nft"
+    install = f"mv {nft} {nft}.real && echo {fake} | base64 -d >{nft} && chmod 755 {nft}"
+    assert ssh(runner.lab, "agent-1", install).status == 0
+    try:
+        status, verdict = runner.run("idle")
+    finally:
+        assert ssh(runner.lab, "agent-1", "mv /usr/sbin/nft.real /usr/sbin/nft").status == 0
+    assert status == INVALID
+    assert "confirmed" in " ".join(verdict["reasons"])
+
+
+@pytest.mark.parametrize("fault", ["power-off", "isolate"])
+def test_fault_is_reverted_after_drkit_is_killed(runner: DrillRunner, fault: str) -> None:
+    """A timer on the node, or the watchdog, reverts the fault."""
+    zone = runner.lab["dns"]["zone"]
+    runner.write_scenario(
+        "killed",
+        f"""
+title: drkit is killed before the revert
+steady: {{for: 3s}}
+probes:
+  - {{kind: http, url: "http://docfast.{zone}/health", window: 60s}}
+faults:
+  - {{fault: {fault}, on: {{node: worker, name: agent-2}}, lasts: 5s}}
+""",
+    )
+    child = runner.start_until_fault("killed")
+    child.kill()
+    finish(child)
+    runner.wait_until_healthy()
+    undone = runner.run_command("undo")
+    assert undone.status == 0, undone.err
+    assert undone.json()["failed"] == []
+
+
+def test_suite_outcome_is_the_worst_of_its_drills(runner: DrillRunner) -> None:
+    """A scenario that cannot run on this cluster makes the suite invalid."""
+    zone = runner.lab["dns"]["zone"]
+    for name, window, node in (("one", "60s", "worker"), ("two", "0s", "worker"), ("three", "60s", "etcd")):
+        runner.write_scenario(
+            name,
+            f"""
+title: One of a suite
+suite: [evening]
+steady: {{for: 3s}}
+probes:
+  - {{kind: kube-api, at: {"client" if node == "etcd" else "kubeconfig"}}}
+  - {{kind: http, url: "http://docfast.{zone}/health", window: {window}}}
+faults:
+  - {{fault: isolate, on: {{node: {node}}}, lasts: 15s}}
+""",
+        )
+    result = runner.run_command("run", "--suite", "evening")
+    total = result.json()
+    outcomes = {verdict["scenario"]: verdict["outcome"] for verdict in total["verdicts"]}
+    assert outcomes == {"one": "kept", "two": "exceeded"}, result.err
+    assert (total["outcome"], result.status) == ("invalid", INVALID)
+    assert [entry["scenario"] for entry in total["not_run"]] == ["three"]
+
+
+def test_concurrent_drill_is_refused_and_names_the_lease_holder(runner: DrillRunner) -> None:
+    first = runner.start("run", "coredns-gone")
+    # The Lease may still name a drill that another test killed.
+    until(lambda: f"-{first.pid}-" in lease_holder(runner) or first.poll() is not None, 120.0, every=0.2)
+    second = runner.run_command("run", "coredns-gone")
+    first.send_signal(signal.SIGINT)
+    result = finish(first, COLD_START_SECONDS)
+    assert second.status == 16, second.err
+    assert "drill run" in second.json()["error"]["message"]
+    assert result.status == 130, result.err
+
+
+def lease_holder(runner: DrillRunner) -> str:
+    path = "jsonpath={.spec.holderIdentity}"
+    result: CommandResult = kubectl(runner.lab, "get", "lease", "-n", "kube-system", "drkit", "-o", path)
+    return result.out.strip() if result.status == 0 else ""

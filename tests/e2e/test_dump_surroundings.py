@@ -1,0 +1,390 @@
+"""Restores that need more than a script: damaged rows, other versions, extensions, roles and limits of the servers."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.backup.verify_deep import ContentReport
+from drkit.cli.checks import service_checks
+from drkit.cli.checks.runner import CheckNote
+from drkit.common.config.loader import load_config
+from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
+from drkit.lab import packages
+from drkit.postgres import programs, refused_rows
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.pod_access import PodDatabase
+from drkit.restore.databases import cnpg_clone, load_and_verify, target_database
+from tests.support.postgres.dump_routes import (
+    NAME,
+    ROUTES,
+    CaseServer,
+    assert_reported,
+    back_up,
+    create_roles,
+    start_server,
+    verify_deep,
+)
+from tests.support.postgres.standby import standby
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from drkit.lab.postgres import LabPostgres
+    from tests.support.site import Site
+
+
+NOTES = """create table note (id int primary key, words text, twice int generated always as (id * 2) stored);
+    insert into note select g, 'fine' from generate_series(1, 1000) g;
+    create cast (bytea as text) without function;
+    update note set words = '\\xe4'::bytea::text where id in (500, 700);
+    drop cast (bytea as text); cluster note using note_pkey;"""
+
+
+@pytest.fixture(scope="module")
+def source(lab_directory: Path) -> Iterator[CaseServer]:
+    with start_server(lab_directory) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def second_server(lab_directory: Path) -> Iterator[CaseServer]:
+    with start_server(lab_directory) as server:
+        yield server
+
+
+@pytest.fixture
+def target(second_server: CaseServer) -> CaseServer:
+    second_server.clear()
+    second_server.sql("alter role shop nocreatedb nocreaterole connection limit -1", "postgres")
+    return second_server
+
+
+@pytest.fixture
+def version_17(lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if programs.installed_server_versions()[-1] < 17:
+        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{packages.install_postgresql(lab_directory)}")
+    programs._find_installed.cache_clear()
+    yield
+    programs._find_installed.cache_clear()
+
+
+@pytest.fixture
+def install_extension(source: CaseServer) -> Iterator[Callable[[str], Path]]:
+    """Provide a function that installs an extension with a script, and returns its control file."""
+    ((shared,),) = source.sql("select setting from pg_config where name = 'SHAREDIR'", "postgres")
+    control = Path(shared, "extension", f"drkit_test_{source.postgres.port}.control")
+    script = control.with_name(f"{control.stem}--1.sql")
+    if not os.access(control.parent, os.W_OK):
+        pytest.skip("PostgreSQL's extension directory is not writable")
+
+    def install(text: str) -> Path:
+        script.write_text(text)
+        control.write_text("default_version = '1'\n")
+        return control
+
+    yield install
+    control.unlink(missing_ok=True)
+    script.unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_invalid_rows_do_not_cost_the_others(
+    source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    monkeypatch.setattr(refused_rows, "_BATCH_BYTES", 30_000)
+    source.create(
+        f"{NOTES} create table reply as select 500 as note; alter table reply add foreign key (note) references note"
+    )
+    backup = back_up(source.access(route), tmp_path)
+    result = backup.restore(target.access(route))
+    assert_reported(result.refused, ["2 of the rows of public.note: invalid byte sequence", "foreign key .*NOT VALID"])
+    assert result.refused[0].statement.endswith("500, 700)")
+    assert target.sql("select count(*), sum(twice) from note") == [(998, 1000 * 1001 - 2400)]
+    target.sql("delete from note where id = 1")
+    with pytest.raises(VerificationFailed, match="997 rows, expected 998"):
+        load_and_verify.verify_database(backup.target(target.access(route)), result.missing)
+    with pytest.raises(VerificationFailed, match="2 of the rows"):
+        verify_deep(backup)
+
+
+def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(
+        r"create table word as values (E'gr\xf6\xdfe'), (E'gr\xc3\xbcn')",
+        "template template0 encoding SQL_ASCII locale 'C'",
+    )
+    target.create()
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported(result.refused, ["1 of the rows of public.word: invalid byte sequence"])
+    assert target.sql("table word") == [("grün",)]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_tables_of_extensions(
+    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path], exists: bool
+) -> None:
+    """The rows that an extension inserts are in the dump too. A table that was added to it is not."""
+    control = install_extension("""create table option (name text); insert into option values ('initial');
+        select pg_extension_config_dump('option', '')""")
+    source.create(f"""create extension {control.stem}; insert into option values ('own');
+        create table added as select 1; alter extension {control.stem} add table added""")
+    if exists:
+        target.create()
+    backup = back_up(source.access(), tmp_path)
+    for refused in (backup.restore(target.access()).refused, list(verify_deep(backup).refused)):
+        assert_reported(refused, ["table public.added: it was added to the extension"])
+    assert target.sql("table option order by 1") == [("initial",), ("own",)]
+
+
+def test_missing_extension_stops_the_restore_only_if_tables_need_it(
+    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
+) -> None:
+    control = install_extension("create domain code as text; create function one() returns int return 1")
+    source.create(
+        f"create extension {control.stem}; create table item (id int default one()); insert into item values (2)"
+    )
+    harmless = back_up(source.access(), tmp_path)
+    source.sql("create table coded (code code)")
+    needed = back_up(source.access(), tmp_path)
+    control.unlink()
+    assert_reported(harmless.restore(target.access()).refused, ["default of public.item.id", "extension drkit_test"])
+    assert "cannot test extension" in verify_deep(harmless).warnings[0]
+    target.clear()
+    with pytest.raises(PreflightFailed, match="which tables need") as stopped:
+        needed.restore(target.access())
+    assert "--accept-incomplete" in stopped.value.hint
+    assert needed.restore(target.access(), accept_incomplete=True).missing == {"public.coded": 0}
+    assert target.sql("table item") == [(2,)]
+
+
+def test_prepared_database_differs(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create extension citext; create table word as select 'A'::citext")
+    target.create("""create schema extensions; create extension citext schema extensions;
+        alter default privileges grant select on tables to shop""")
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported([*result.refused, *result.warnings], ["also get the default privileges"])
+    assert target.sql("select citext = 'a' from word") == [(True,)]
+
+
+def test_omissions_of_pg_dump_are_named(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("""create function pg_catalog.own() returns int return 1; create extension postgres_fdw;
+        create server remote foreign data wrapper postgres_fdw;
+        create user mapping for public server remote options (user 'reader');
+        create subscription feed connection 'host=/none' publication stock with (connect = false)""")
+    warnings = back_up(source.access(user="shop"), tmp_path).entry.details["warnings"]
+    assert_reported(warnings, [r"function own\(\) .*subscription feed .*user mapping public on server remote"])
+    backup = back_up(source.access(), tmp_path)
+    assert_reported(backup.entry.details["warnings"], [r"leaves out function own\(\) \(in a system schema\);"])
+    assert_reported(backup.restore(target.access()).warnings, ['subscription "feed" is disabled'])
+
+
+def test_role_that_may_only_create_roles_restores_logins_and_privileges(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    """The role also has no connections to spare for parallel jobs, and one grantee is never created."""
+    source.create(
+        """create role readers in role pg_read_all_settings;
+        create role clerk login password 'clerk-password' in role readers;
+        create role absent; set role shop; create table a (id int primary key); create table b (id int primary key);
+        create table c (id int primary key); grant select on a to absent, clerk""",
+        "owner shop",
+    )
+    backup, access = back_up(source.access(), tmp_path), target.access(user="shop")
+    backup.entry.details["roles"].remove("absent")
+    target.sql("alter role shop createdb createrole; grant pg_read_all_settings to shop with admin option", "postgres")
+    create_roles(source, backup, access)
+    target.sql("alter role shop connection limit 4", "postgres")
+    refused = backup.restore(access).refused
+    assert [item.statement for item in refused] == ["GRANT SELECT ON TABLE public.a TO absent;"]
+    with closing(target.access(user="clerk").connect()) as session:
+        query = "select count(*), pg_has_role('pg_read_all_settings', 'usage') from public.a"
+        assert session.execute(query).fetchall() == [(0, True)]
+
+
+@pytest.mark.parametrize(
+    ("script", "hint"),
+    [
+        ("create table a ()", "pg_read_all_data"),
+        ("select lo_create(0)", "owner of all large objects"),
+        ("create table a (); alter table a enable row level security; grant select on a to shop", "BYPASSRLS"),
+    ],
+)
+def test_failed_backup_names_the_next_step(source: CaseServer, tmp_path: Path, script: str, hint: str) -> None:
+    source.create(script)
+    with pytest.raises(SourceFailed) as failed:
+        back_up(source.access(user="shop"), tmp_path)
+    assert hint in failed.value.hint
+
+
+def test_unusable_target_is_explained(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create table a ()")
+    target.create("revoke all on schema public from public")
+    backup = back_up(source.access(), tmp_path)
+    with pytest.raises(PreflightFailed, match="shop may not create objects"):
+        backup.restore(target.access(user="shop"))
+    target.sql("create database drkit_drill", "postgres")
+    with standby(target.postgres, target.directory / "standby") as dsn:
+        database = backup.target(NetworkDatabase(dsn.with_database(NAME), None, ()))
+        with pytest.raises(PreflightFailed, match="is a standby"):
+            target_database.check_database(database, must_be_empty=True)
+
+
+def test_check_warns_of_missing_client_programs(
+    site: Site, postgres: LabPostgres, database: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.write({"shop": database()})
+    (check,) = service_checks.database_checks(load_config(site.config))
+    assert "missing" not in str(check.action())
+    newer = site.path / "bin/pg_dump"
+    newer.parent.mkdir()
+    newer.write_text(f"#!/bin/sh\necho 'pg_dump (PostgreSQL) {postgres.major + 1}.0'\n")
+    newer.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{newer.parent}:/usr/bin")
+    monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
+    programs._find_installed.cache_clear()
+    try:
+        note = check.action()
+    finally:
+        programs._find_installed.cache_clear()
+    assert isinstance(note, CheckNote)
+    assert note.warning
+    assert f"postgresql-client-{postgres.major}" in note.hint
+
+
+def test_check_warns_if_the_scratch_server_of_a_version_is_missing(
+    site: Site, postgres: LabPostgres, database: Callable[..., str]
+) -> None:
+    site.write({"shop": database()})
+    config = load_config(site.config)
+    assert not service_checks.with_scratch_warning(config, "", [postgres.major]).warning
+    note = service_checks.with_scratch_warning(config, "", [postgres.major, 99])
+    assert note.warning
+    assert "postgresql-99" in note.hint
+    assert "docker pull postgres:99" in note.hint
+
+
+def test_files_with_another_collation_version_are_not_cloned(target: CaseServer) -> None:
+    target.create("create collation unused (provider = icu, locale = 'de', version = '1')")
+    access = target.access("pod")
+    assert isinstance(access, PodDatabase)
+    cnpg_clone._require_same_collations(access)
+    target.sql("create table word (spelling text collate unused primary key)")
+    with pytest.raises(SourceFailed, match="another version of the collation unused"):
+        cnpg_clone._require_same_collations(access)
+
+
+@pytest.mark.usefixtures("version_17")
+@pytest.mark.parametrize("route", ["dsn", "pod"])
+def test_login_trigger_and_sorting_rules(lab_directory: Path, tmp_path: Path, route: str) -> None:
+    with start_server(lab_directory) as server:
+        server.create(
+            """create table login (role text); create function record() returns event_trigger language plpgsql
+                as $$ begin insert into public.login values (session_user); end $$;
+            create event trigger record on login execute function record()""",
+            "template template0 locale_provider icu icu_locale 'en' icu_rules '&z < a'",
+        )
+        backup = back_up(server.access(route), tmp_path)
+        server.clear()
+        assert backup.restore(server.access(route)).refused == []
+        assert server.sql("select 'b' < 'a'") == [(True,)]
+        assert server.sql("select count(*) from login") < server.sql("select count(*) from login")
+    assert verify_deep(backup).problems == ()
+
+
+@pytest.mark.usefixtures("version_17")
+def test_newer_target(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+    source.create("""create table job ("system_user" text default 'system_user'); insert into job default values;
+        create index on job ("system_user"); create view users as table job;
+        create unlogged table cache (id int) partition by list (id); create table rest partition of cache default""")
+    backup = back_up(source.access(), tmp_path)
+    with start_server(lab_directory) as newer:
+        assert backup.restore(newer.access()).refused == []
+        assert newer.sql("table users") == [("system_user",)]
+
+
+def _require_extension(server: CaseServer, name: str) -> None:
+    if not server.sql(f"select 1 from pg_available_extensions where name = '{name}'", "postgres"):
+        pytest.skip(f"{name} is not installed")
+
+
+def test_pg_cron_runs_no_job_before_the_verification(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
+    _require_extension(source, "pg_cron")
+    settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
+    with start_server(lab_directory, None, **settings) as server:
+        server.create("""create extension pg_cron; create table tick ();
+            select cron.schedule('1 seconds', 'insert into public.tick default values')""")
+        backup, access = back_up(server.access(), tmp_path), server.access()
+        server.clear()
+        assert backup.load(access).refused == server.sql("table cron.job") == []
+        assert load_and_verify.verify_database(backup.target(access)) == []
+        restored = server.sql("select count(*) from tick")
+        load_and_verify.rename_database(backup.target(access))
+        until(lambda: server.sql("select count(*) from tick") > restored, every=0.2)
+        assert server.sql("select to_regclass('cron.drkit_jobs')") == [(None,)]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_timescaledb(source: CaseServer, lab_directory: Path, tmp_path: Path, exists: bool) -> None:
+    _require_extension(source, "timescaledb")
+    settings = {"shared_preload_libraries": "timescaledb", "timescaledb.license": "apache"}
+    with start_server(lab_directory, None, **settings, **{"timescaledb.telemetry_level": "off"}) as server:
+        server.create("create extension timescaledb")
+        server.sql("""create table device (id int primary key); insert into device values (1);
+            create table reading (at timestamptz not null, device int references device, unique (at, device));
+            select create_hypertable('reading', 'at');
+            insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g""")
+        backup = back_up(server.access(), tmp_path)
+        (server.create if exists else server.clear)()
+        assert backup.restore(server.access()).refused == []
+        server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
+        assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
+        assert server.sql("table pg_db_role_setting") == []
+    assert verify_deep(backup) == ContentReport()
+
+
+def test_verification_names_a_missing_timescaledb(source: CaseServer, tmp_path: Path) -> None:
+    source.create()
+    backup = back_up(source.access(), tmp_path)
+    backup.entry.details["versions"]["extensions"]["timescaledb"] = "0.1"
+    backup.entry.details["extensions"]["needed_for_rows"].append("timescaledb")
+    with pytest.raises(PreflightFailed, match="missing the extensions timescaledb"):
+        verify_deep(backup)
+
+
+def test_computed_text_is_compared_across_encodings(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create(
+        """create function twice(word text) returns text immutable return word || word;
+        create table word (spelling text, doubled text generated always as (twice(spelling)) stored);
+        insert into word values ('größe'); create materialized view stale as table word;
+        update word set spelling = 'grüße'; create materialized view fresh as table word""",
+        "template template0 encoding LATIN1 locale 'C'",
+    )
+    target.create()
+    result = back_up(source.access(), tmp_path).restore(target.access())
+    assert_reported([*result.refused, *result.warnings], ["view public.stale: computed again, with other contents"])
+
+
+def test_a_template_stays_a_template(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    source.create("create table item ()", "is_template true connection limit 7")
+    backup = back_up(source.access(), tmp_path)
+    backup.restore(target.access())
+    assert load_and_verify.restore_properties(backup.target(target.access())) == []
+    assert target.sql(f"select datistemplate, datconnlimit from pg_database where datname = '{NAME}'") == [(True, 7)]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_settings_of_a_prepared_database_do_not_stop_the_load(
+    source: CaseServer, target: CaseServer, tmp_path: Path, route: str
+) -> None:
+    source.create("create table word as select 'größe €' as spelling; create index on word (spelling)")
+    settings = ("role = shop", "client_encoding = latin1", "exit_on_error = on", "default_tablespace = nowhere")
+    target.create(";".join(f"alter database {NAME} set {setting}" for setting in settings))
+    assert back_up(source.access(route), tmp_path).restore(target.access(route)).refused == []
+    target.sql(f"alter database {NAME} reset all", "postgres")
+    assert target.sql("table word") == [("größe €",)]

@@ -1,0 +1,300 @@
+"""Continuous archiving and point-in-time recovery, with real PostgreSQL servers and Borg on loopback."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
+
+import psycopg
+import pytest
+
+from drkit.backup import final_backup, wal_archiver, wal_maintenance
+from drkit.backup.escrow.collect_keys import collect_key_material
+from drkit.backup.sources.from_config import configured_sources
+from drkit.backup.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
+from drkit.backup.wal_recovery import recover
+from drkit.common.config.loader import load_config
+from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
+from drkit.common.streams import MemoryStream
+from drkit.lab import packages
+from drkit.points.catalog import Catalog
+from drkit.points.wal_archive import WalArchive, recovery_windows
+from drkit.postgres import programs
+from drkit.restore.databases.point_in_time import PointInTimeRecovery
+from drkit.restore.request import RestoreRequest
+from drkit.vault.borg import open_vaults
+from tests.support.postgres.archived_server import Shop, shop
+from tests.support.site import finish
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.lab.postgres import LabPostgres
+
+
+__all__ = ["shop"]
+
+
+def test_the_commands_recover_a_lost_server_to_a_time_and_to_its_last_write(shop: Shop) -> None:
+    site = shop.site
+    assert site.run("backup", "--json").json()["continuous"]["shop"]["base_backup"]
+    scheduler = site.start("schedule", "run")
+    spool = WalSpool(replace(shop.archive, vaults=open_vaults(shop.archive.config)), "shop")
+    try:
+        before = spool.status()
+        until(lambda: spool.status() != before, 120, 0.2)
+        good = shop.write("good")
+        shop.write("bad")
+        site.run("restore", "--to", "spare", "--at", good.isoformat())
+        assert shop.restored() == ["good"]
+        site.run("restore", "--only", "database/shop", "--table", "notes", "--as", "back", "--at", good.isoformat())
+        assert shop.sql("select array_agg(note) from back") == ["good"]
+        shop.write("last")
+        lsn = shop.sql("select pg_current_wal_lsn()::text")
+        until(lambda: shop.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots"), every=0.2)
+    finally:
+        scheduler.kill()
+        finish(scheduler)
+    shop.crash()
+    assert site.run("restore", "--to", "spare", "--json").json()["verified"]
+    assert shop.restored() == ["good", "bad", "last"]
+    assert not list(site.path.glob("state/drkit/recovered/*"))
+
+
+def test_a_final_backup_is_monitored_verified_and_restored_on_another_machine(shop: Shop) -> None:
+    site = shop.site
+    site.run("backup")
+    shop.write("last")
+    site.run("backup", "--final", expect=2)
+    site.run("backup", "--final", "--confirm", "shop")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("too late")
+    assert "database/shop: recoverable to any second from" in site.run("points").out
+    assert 'drkit_wal_healthy{cluster="shop",source="database/shop"} 1' in site.run("metrics").out
+    assert "compared 1 of 1 tables of shop" in site.run("verify", "--deep").err
+    checks = {check["name"]: check["ok"] for check in site.run("check", "--json").json()["checks"]}
+    assert checks["vault wal"]
+    assert checks["continuous archiving of shop"]
+    site.run("prune")
+    keys = collect_key_material(shop.archive.config, site.config.read_text())
+    assert "vaults.wal.borg-key" in {item.name for item in keys.items}
+    for name in ("state", "cache"):
+        shutil.rmtree(site.path / name)
+    assert "shop: recovered to" in site.run("restore", "--to", "spare").err
+    assert shop.restored() == ["last"]
+    shutil.rmtree(site.path / "vault-wal")
+    site.run("schedule", "archive", "--check", expect=3)
+    site.run("restore", "--to", "spare", "--at", datetime.now(UTC).isoformat(), expect=15)
+    assert "no archived WAL" in site.run("restore", "--to", "spare").err
+    assert shop.restored() == ["last"]
+    site.run("backup", "--reopen")
+    shop.write("open again")
+
+
+def test_a_killed_restore_resumes_with_the_data_that_it_recovered(shop: Shop) -> None:
+    shop.site.run("backup")
+    shop.write("after the dump")
+    archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
+    archive_now(archive, shop.stream)
+    with shop.site.connect("postgres") as session, session.transaction():
+        session.execute("lock table pg_database in share mode")  # blocks CREATE DATABASE
+        restore = shop.site.start("restore", "--to", "spare")
+        until(lambda: any("create shop" in file.read_text() for file in shop.site.path.rglob("*.jsonl")), 120, 0.2)
+        restore.kill()
+        finish(restore)
+        session.execute("select pg_terminate_backend(pid) from pg_locks where not granted")
+    shutil.rmtree(shop.site.path / "vault-wal")
+    shop.site.run("restore", "--to", "spare", "--resume")
+    assert shop.restored() == ["after the dump"]
+
+
+@pytest.mark.parametrize(
+    "write", ["insert into notes (note) values ('forced')", "truncate notes", "select lo_from_bytea(0, 'forced')"]
+)
+def test_a_write_during_a_final_backup_fails_it_and_reopens_the_database(shop: Shop, write: str) -> None:
+    with (
+        pytest.raises(BackupFailed, match="not final"),
+        final_backup.read_only(configured_sources(shop.archive.config)),
+    ):
+        shop.sql("begin read write", write, "commit")
+    shop.write("open again")
+
+
+def test_a_final_backup_by_a_read_only_role_stops_other_roles(shop: Shop) -> None:
+    shop.sql("alter role current_user set default_transaction_read_only = on")
+    with final_backup.read_only(configured_sources(shop.archive.config)):
+        pass
+    shop.sql("begin read write", "alter role current_user reset default_transaction_read_only", "commit")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("after the final backup")
+
+
+def test_reopening_after_a_final_backup_keeps_the_users_read_only_setting(shop: Shop) -> None:
+    shop.sql("alter database shop set default_transaction_read_only = on")
+    with final_backup.read_only(sources := configured_sources(shop.archive.config)):
+        pass
+    assert final_backup.reopen(sources) == []
+    assert shop.sql("show default_transaction_read_only") == "on"
+
+
+@pytest.mark.parametrize("scope", ["role postgres", "role postgres in database shop", "database shop", "role all"])
+def test_no_stored_setting_overrides_a_final_backup_and_each_comes_back(shop: Shop, scope: str) -> None:
+    shop.sql(f"alter {scope} set default_transaction_read_only = off")
+    settings, sources = "select array_agg(s::text) from pg_db_role_setting s", configured_sources(shop.archive.config)
+    before, properties = shop.sql(settings), shop.dump_details()["properties"]
+    for _ in range(2):
+        with final_backup.read_only(sources):
+            assert shop.dump_details()["properties"] == properties
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        shop.write("after the final backup")
+    assert final_backup.reopen(sources) == ["database/shop"]
+    assert shop.sql(settings) == before
+
+
+def test_recovery_follows_a_failover_to_a_standby_that_was_behind(shop: Shop) -> None:
+    shop.configure("wal_keep_size", "256MB")
+    back_up_stream(shop.archive, shop.stream)
+    shop.write("replicated")
+    standby = shop.start_standby()
+    with closing(WalArchiver(shop.archive, shop.stream)) as running:
+        before = shop.write("lost in the failover", switch=True)
+        until(running.store_batch)
+        shop.crash()
+        with pytest.raises(SourceFailed):
+            running.store_batch()
+        shop.server = standby
+        shop.sql("select pg_promote()")
+        (shop.site.path / "from-0.dsn").write_text(standby.address("shop"))
+        after = shop.write("promoted")
+        shop.write("last")
+        until(running.store_batch)
+    assert back_up_stream(shop.archive, shop.stream)[1] is None
+    assert shop.recovered() == ["replicated", "promoted", "last"]
+    assert shop.recovered(after) == ["replicated", "promoted"]
+    assert shop.recovered(before) == ["replicated", "lost in the failover"]
+
+
+def test_merging_and_pruning_keep_the_retained_times(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    monkeypatch.setattr(wal_archiver, "MERGE_BATCHES", 3)
+    monkeypatch.setattr(WalArchive, "days", 1)
+    old, new = (back_up_stream(shop.archive, shop.stream)[1] for _ in range(2))
+    before, times = len(shop.records()), []
+    with closing(WalArchiver(shop.archive, shop.stream)) as running:
+        for note in "abcde":
+            times.append(shop.write(note, switch=note == "b"))
+            until(running.store_batch)
+    assert len(shop.records()) < before + 5
+    assert not any(wal_maintenance.plan_pruning(shop.archive, times[-1], (), update_state=True).values())
+    later = times[-1] + timedelta(days=400)
+    for vault, names in wal_maintenance.plan_pruning(shop.archive, later, (), update_state=True).items():
+        shop.archive.vaults[vault].delete(names)
+    assert old != new
+    assert [record for record in shop.records() if record.base] == [new]
+    assert len(shop.archive.vaults["databases"].archives()) == 1
+    assert not shop.archive.audit(later)[1]
+    assert shop.recovered(times[2]) == ["a", "b", "c"]
+    assert "behind" in wal_maintenance.continuous_status(shop.archive, later)[0].problem
+
+
+def test_changed_renamed_and_deleted_archives_are_noticed(shop: Shop) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    for note in "ab":
+        shop.write(note, switch=True)
+        archive_now(shop.archive, shop.stream)
+    vault, last, now = shop.archive.vaults["wal"], shop.records()[-1], datetime.now(UTC)
+    window, comment = recovery_windows(shop.records())[0], vault.comments([last.name])[last.name]
+    vault.delete([last.name])
+    with pytest.raises(VerificationFailed, match="missing"):
+        wal_maintenance.plan_pruning(shop.archive, now, (), update_state=True)
+    with pytest.raises(VerificationFailed, match="recover"), recover(shop.archive, window, None):
+        pass  # PostgreSQL itself promotes without an error
+    comments = {
+        last.name: comment,
+        "shop.wal-copy": comment,
+        "shop.wal-forged": f"{comment[:-20]}{comment[-20:].swapcase()}",
+    }
+    for name, text in comments.items():
+        with MemoryStream(b"x" * last.size) as content:
+            vault.store(name, content, file_name="wal", comment=text)
+    assert "signature" in shop.archive.read().untrusted["shop.wal-forged"]
+    assert shop.archive.read().untrusted.keys() == {"shop.wal-copy", "shop.wal-forged"}
+    with pytest.raises(VerificationFailed, match="checksum"):
+        shop.recovered()
+    shutil.rmtree(WalSpool(shop.archive, "shop").directory)  # it has an intact copy
+    for at in (None, window.end):
+        with pytest.raises(VerificationFailed, match="nothing was changed"):
+            PointInTimeRecovery(shop.archive, RestoreRequest(at=at)).recover(Catalog())
+    accepted = PointInTimeRecovery(shop.archive, RestoreRequest(accept_incomplete=True))
+    assert accepted.recover(Catalog()) == []
+    assert "later writes are missing" in accepted.warnings[-1]
+    assert PointInTimeRecovery(shop.archive, RestoreRequest(only=("manifests",))).recover(Catalog()) == []
+
+
+def test_a_base_backup_configures_nothing_and_cannot_leave_the_sandbox(shop: Shop) -> None:
+    for name in ("postgresql.conf", "postgresql.auto.conf"):
+        with (shop.home / "data" / name).open("a") as file:
+            file.write("shared_preload_libraries = 'missing'\ninclude '/controller/custom.conf'\n")
+    (shop.home / "data/standby.signal").touch()
+    shop.home.parent.joinpath("secret").write_text("readable by all")
+    back_up_stream(shop.archive, shop.stream)
+    with (
+        recover(shop.archive, recovery_windows(shop.records())[0], None) as server,
+        server.scratch.dsn("shop").connect() as session,
+        pytest.raises(psycopg.Error, match="could not open file"),
+    ):
+        session.execute(f"select pg_read_file('{shop.home.parent}/secret')")
+
+
+def test_recovery_prefers_the_clusters_image(shop: Shop, scratch_image: str) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    window = recovery_windows(shop.records())[0]
+    image = scratch_image.format(major=shop.server.major)
+    base = window.base.model_copy(update={"server": window.base.server.model_copy(update={"image": image})})
+    with recover(shop.archive, replace(window, base=base), None) as server:
+        assert server.scratch.client("pg_dump")[0] == "docker"
+
+
+def test_recovery_in_a_container(shop: Shop, scratch_image: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.site.config.write_text(f"{shop.site.config.read_text()}postgresql: {{scratch_image: '{scratch_image}'}}\n")
+    shop.archive = replace(shop.archive, config=load_config(shop.site.config))
+    back_up_stream(shop.archive, shop.stream)
+    shop.write("in the WAL")
+    archive_now(shop.archive, shop.stream)
+    monkeypatch.setattr(programs, "find_server_bin_dir", lambda *_: None)
+    recovery = PointInTimeRecovery(shop.archive, RestoreRequest())
+    points = recovery.recover(Catalog())
+    assert not recovery.warnings
+    assert points[0].sources[0].details["fingerprint"]["tables"]["public.notes"]["rows"] == 1
+
+
+@pytest.fixture
+def postgresql_17(postgres: LabPostgres, lab_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if postgres.major < 17:
+        (lab_directory / "packages").mkdir(exist_ok=True)  # drkit would hide it from the unprivileged server
+        bin_dir = packages.install_postgresql(lab_directory)
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{bin_dir}")
+    programs._find_installed.cache_clear()
+    yield
+    programs._find_installed.cache_clear()
+
+
+@pytest.mark.usefixtures("postgresql_17")
+def test_an_incremental_backup_is_small_and_recovers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal_archiver, "BASE_INTERVAL", timedelta())
+    shop.configure("summarize_wal", "on")
+    full = back_up_stream(shop.archive, shop.stream)[1]
+    shop.write("between")
+    incremental = back_up_stream(shop.archive, shop.stream)[1]
+    shop.write("after")
+    archive_now(shop.archive, shop.stream)
+    assert full is not None
+    assert incremental is not None
+    assert incremental.size < full.size / 2
+    assert shop.recovered() == ["between", "after"]

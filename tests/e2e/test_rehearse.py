@@ -1,0 +1,55 @@
+"""``drkit lab rehearse`` destroys a cluster, restores it in either mode, and removes the lab."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.lab import containers
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from docker import DockerClient
+
+    from tests.support.lab.lab_commands import LabUser
+
+    Record = Callable[[str, object], None]
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_rehearsal_restores_the_application_and_reports_every_step(
+    lab_user: LabUser, docker_engine: DockerClient, mode: str, record_testsuite_property: Record
+) -> None:
+    name = f"{lab_user.prefix}-{mode}"
+    try:
+        report: dict[str, Any] = lab_user.run("rehearse", "--mode", mode, "--json", name=name).json()
+    finally:
+        lab_user.run("down", name=name)
+    assert report["verified"] is True
+    assert not report["differing_objects"], report["warnings"]
+    assert report["mode"] == mode
+    assert report["point"]
+    assert {site["health"] for site in report["sites"].values()} == {200}
+    assert all(site["present"] == site["documents"] > 0 for site in report["sites"].values())
+    assert {"network", "server server-1", "balancer", "health", "dns"} <= {step["id"] for step in report["steps"]}
+    assert {step["status"] for step in report["steps"]} == {"done"}
+    assert "<html" in Path(report["report"]).read_text()[:500]
+    assert containers.container_states(docker_engine, name) == {}
+    record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])
+
+
+def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
+    name = f"{lab_user.prefix}-minute"
+    try:
+        report = lab_user.run("rehearse", "database-lost-to-the-minute", "--json", name=name).json()
+    finally:
+        lab_user.run("down", name=name)
+    assert report["writes"]["rpo_met"]
+    assert report["writes"]["recovered"] > 0
+    assert "exact copy of the recovered server" in str(report["notes"])

@@ -1,0 +1,135 @@
+"""drkit's replication slot must never fill the disk of the primary."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.backup import wal_archiver, wal_maintenance
+from drkit.backup.wal_archiver import WalArchiver, archive_now, back_up_stream
+from drkit.backup.wal_streams import WalStream, free_wal_bytes
+from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.points.catalog import Catalog
+from drkit.postgres import replication
+from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.replication import SlotDropped
+from drkit.restore.databases.point_in_time import PointInTimeRecovery
+from drkit.restore.request import RestoreRequest
+from drkit.vault.borg import open_vaults
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.postgres.archived_server import Shop, shop
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.postgres.replication import WalPrimary
+
+
+__all__ = ["shop"]
+
+
+_NEEDED = 3 * 1024**3
+"""The limit of the slot plus ``max_wal_size``."""
+_SLOTS = "select count(*) from pg_replication_slots"
+
+
+def test_a_lost_slot_leaves_a_refused_gap_and_a_new_base_backup(shop: Shop) -> None:
+    back_up_stream(shop.archive, shop.stream)
+    shop.configure("max_slot_wal_keep_size", "16MB")
+    in_gap, *_ = [shop.write(note, switch=True) for note in "abc"]
+    assert shop.sql("checkpoint", "select wal_status from pg_replication_slots") == "lost"
+    shop.configure("max_slot_wal_keep_size", "1GB")
+    assert back_up_stream(shop.archive, shop.stream)[1] is not None
+    assert shop.recovered(datetime.now(UTC)) == ["a", "b", "c"]
+    with pytest.raises(NoSuchPoint, match="in a gap"):
+        PointInTimeRecovery(shop.archive, RestoreRequest(at=in_gap)).recover(Catalog())
+
+
+def test_no_slot_stays_without_a_limit(shop: Shop) -> None:
+    archive_now(shop.archive, shop.stream)
+    until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
+    shop.configure("max_slot_wal_keep_size", "-1")
+    with pytest.raises(PreflightFailed, match="max_slot_wal_keep_size"):
+        archive_now(shop.archive, shop.stream)
+    assert shop.sql("select count(*) from pg_replication_slots") == 0
+
+
+def test_a_wrong_clock_stops_the_archiving_but_keeps_the_slot(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive_now(shop.archive, shop.stream)
+    until(lambda: not shop.sql("select active from pg_replication_slots"), every=0.1)
+    monkeypatch.setattr(replication, "_MAX_SKEW_SECONDS", -1)
+    with pytest.raises(PreflightFailed, match="clock differs"):
+        archive_now(shop.archive, shop.stream)
+    assert shop.sql(_SLOTS) == 1
+
+
+def test_a_slot_may_not_fill_more_than_half_of_the_volume(shop: Shop) -> None:
+    with shop.stream.connect() as primary, primary.session() as session:
+        replace(primary, volume_bytes=2 * 1024**3).require_safe_settings(session)
+        with pytest.raises(PreflightFailed, match="more than half of the volume"):
+            replace(primary, volume_bytes=2 * 1024**3 - 2).require_safe_settings(session)
+
+
+def test_a_limit_that_is_removed_later_drops_the_active_slot_and_is_reported(shop: Shop) -> None:
+    shop.site.run("backup")
+    archive = replace(shop.archive, vaults=open_vaults(shop.archive.config))
+    with closing(WalArchiver(archive, shop.stream)) as running:
+        until(running.store_batch)
+        assert re.search(r"WAL lag of database/shop:? +\d+ s", shop.site.run("status", "--verbose", expect=None).out)
+        shop.configure("max_slot_wal_keep_size", "-1")
+        with pytest.raises(SlotDropped):
+            running.store_batch()
+    assert shop.sql(_SLOTS) == 0
+    assert "has dropped its slot" in shop.site.run("status", "--json", expect=None).out
+    assert "has dropped its slot" in " ".join(shop.site.run("schedule", "archive", "--check", expect=3).err.split())
+
+
+@pytest.mark.parametrize("spool_is_full", [False, True])
+def test_growing_data_drops_the_slot_and_a_new_base_backup_follows(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, spool_is_full: bool
+) -> None:
+    connect, capacity = WalStream.connect, shop.sql("select pg_database_size('shop')") + _NEEDED + 4 * 1024**2
+
+    @contextmanager
+    def connect_to_small_volume(stream: WalStream) -> Iterator[WalPrimary]:
+        with connect(stream) as primary:
+            yield replace(primary, free_bytes=lambda: capacity - shop.sql("select pg_database_size('shop')"))
+
+    monkeypatch.setattr(WalStream, "connect", connect_to_small_volume)
+    back_up_stream(shop.archive, shop.stream)
+    with closing(WalArchiver(shop.archive, shop.stream)) as running, monkeypatch.context() as patch:
+        shop.sql("create unlogged table growth as select repeat('x', 1000) from generate_series(1, 30000)")
+        patch.setattr(wal_archiver, "_MIN_FREE_BYTES", 2**60 if spool_is_full else 0)
+        with pytest.raises(SlotDropped, match="are free for WAL"):
+            running.store_batch()
+    assert shop.sql(_SLOTS) == 0
+    for note in "abc":
+        shop.write(note, switch=True)
+    shop.sql("drop table growth", "checkpoint")
+    assert back_up_stream(shop.archive, shop.stream)[1] is not None
+    assert shop.recovered() == ["a", "b", "c"]
+    assert wal_maintenance.continuous_status(shop.archive, datetime.now(UTC))[0].problem == ""
+
+
+def test_wal_that_the_slot_retains_already_needs_no_free_space(shop: Shop) -> None:
+    with shop.stream.connect() as primary, primary.session() as session:
+        tight = replace(primary, free_bytes=lambda: _NEEDED - 32 * 1024**2)
+        primary.create_slot(session)
+        with pytest.raises(PreflightFailed, match="are free for WAL"):
+            tight.require_safe_settings(session)
+        for note in "abcd":
+            shop.write(note, switch=True)
+        tight.require_safe_settings(session)
+
+
+def test_the_free_space_is_read_in_the_pod(shop: Shop) -> None:
+    pod = PodDatabase(LocalPod(shop.server, shop.home / "data"), "space", "pod", "postgres")
+    assert free_wal_bytes(pod) == pytest.approx(shutil.disk_usage(shop.home).free, rel=0.1)
+    assert free_wal_bytes(replace(pod, kube=LocalPod(shop.server, shop.home / "missing"))) is None

@@ -1,0 +1,191 @@
+"""Restore of a destroyed cluster on spare machines, in both modes and with failures along the way."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.lost_cluster import CLUSTER, DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
+from tests.support.site import Site
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from docker import DockerClient
+
+    from drkit.lab.postgres import LabPostgres
+    from tests.support.lab.lab_commands import LabUser
+
+
+PARTITION_SECONDS = 70.0
+"""Longer than the keepalive timeout of the connections."""
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+
+
+@pytest.fixture(scope="module")
+def lost_cluster(
+    lab_user: LabUser, docker_engine: DockerClient, postgres: LabPostgres, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LostCluster]:
+    """Run the sample workload on one server and one agent, back it up, and destroy both nodes."""
+    name = f"{lab_user.prefix}-lost"
+    options = ("--servers", "1", "--agents", "1", "--workload", "--json")
+    lab: dict[str, Any] = lab_user.run("up", *options, name=name).json()
+    directory: Path = tmp_path_factory.mktemp("lost")
+    yield back_up_and_destroy(lab, Site(directory, postgres), docker_engine)
+    lab_user.run("down", name=name)
+
+
+def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:
+    """Assert equal fingerprints, only new nodes, resumed workloads, applied patches and intact data."""
+    assert report["verified"] is True
+    assert {step["status"] for step in report["steps"]} == {"done"}
+    assert {node["metadata"]["name"] for node in lost_cluster.items("nodes")} == set(SPARES)
+    # k3s reapplies its own CoreDNS at every start, so only the restore can have applied the patch.
+    assert "patches" in {step["id"] for step in report["steps"]}
+    assert lost_cluster.is_patched()
+    until(lost_cluster.serves_all_documents, 240, 1)
+    workloads = lost_cluster.kubectl("get", "deployments,statefulsets,cronjobs", "-A", "-o", "json").out
+    assert "drkit.dev/suspended" not in workloads
+    until(
+        lambda: (
+            [cluster["status"].get("readyInstances") for cluster in lost_cluster.items("clusters.postgresql.cnpg.io")]
+            == [2]
+        ),
+        240,
+        1,
+    )
+
+
+def test_etcd_mode_restores_the_cluster_and_later_a_single_object(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        report = lost_cluster.restore("--mode", "etcd", "--old-is-dead")
+        assert_restored(lost_cluster, report)
+        steps = {step["id"] for step in report["steps"]}
+        assert {
+            "remove-stale-objects",
+            f"postgres {DATABASE}",
+            f"verify {DATABASE}/docfast",
+            "resume-workloads",
+            "objects",
+        } <= steps
+        assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
+        lost_cluster.restore("--only", "manifests/docfast/ConfigMap/settings")
+        assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
+
+
+def test_manifests_mode_restores_the_cluster(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        report = lost_cluster.restore("--mode", "manifests", "--old-is-dead")
+        assert_restored(lost_cluster, report)
+        assert report["mode"] == "manifests"
+
+
+def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        report = lost_cluster.restore("--mode", "manifests", "--rehearsal", "1h")
+        assert report["verified"] is True
+        until(lost_cluster.serves_all_documents, 240, 1)
+        assert {job["metadata"]["name"]: job["spec"]["suspend"] for job in lost_cluster.items("cronjobs")} == {
+            "often": True
+        }
+        assert lost_cluster.items("jobs") == []
+
+
+@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostCluster, mode: str) -> None:
+    with lost_cluster.spares():
+        child = lost_cluster.start("--mode", mode, "--old-is-dead")
+        for step in steps_to_kill(mode):
+            kill_during_step(lost_cluster, child, step)
+            child = lost_cluster.start("--resume", "--json")
+        result = wait_for_command(child)
+        assert result.status == 0, f"{result.out}\n{result.err}"
+        assert_restored(lost_cluster, result.json())
+        assert len(result.json()["attempts"]) == 1 + len(steps_to_kill(mode))
+
+
+def test_restore_survives_reboots_during_join_and_load(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
+        for step, machine in ((f"join {SPARES[1]}", SPARES[0]), (f"load {DATABASE}/docfast", SPARES[1])):
+            until(lambda step=step: lost_cluster.has_started(step) or child.poll() is not None, 600, 0.05)  # type: ignore[misc]
+            assert child.poll() is None, wait_for_command(child)
+            lost_cluster.power_cycle(machine)
+        result = wait_for_command(child)
+        assert result.status == 0, f"{result.out}\n{result.err}"
+        assert_restored(lost_cluster, result.json())
+        assert len(result.json()["attempts"]) == 1
+
+
+def test_restore_survives_a_network_partition_during_the_load(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
+        wait_for_load_on_agent(lost_cluster, child)
+        with lost_cluster.isolated(SPARES[0]):
+            time.sleep(PARTITION_SECONDS)
+        until(lambda: lost_cluster.kubectl("uncordon", SPARES[0]).status == 0, 120, 1)
+        result = wait_for_command(child)
+        assert result.status == 0, f"{result.out}\n{result.err}"
+        assert_restored(lost_cluster, result.json())
+        assert len(result.json()["attempts"]) == 1
+
+
+def test_second_restore_to_the_same_target_is_refused(lost_cluster: LostCluster) -> None:
+    with lost_cluster.spares():
+        count_before = lost_cluster.count_restores()
+        first = lost_cluster.start("--mode", "manifests", "--old-is-dead", "--json")
+        until(lambda: lost_cluster.count_restores() > count_before or first.poll() is not None, 600, 0.05)
+        until(lambda: lost_cluster.has_started(f"files {SPARES[0]}") or first.poll() is not None, 600, 0.05)
+        second = wait_for_command(lost_cluster.start("--mode", "manifests", "--old-is-dead"))
+        assert (second.status, str(first.pid) in second.err) == (14, True), second
+        result = wait_for_command(first)
+        assert result.status == 0, f"{result.out}\n{result.err}"
+        assert_restored(lost_cluster, result.json())
+        assert wait_for_command(lost_cluster.start("--old-is-dead")).status == 14
+
+
+def wait_for_load_on_agent(lost_cluster: LostCluster, child: subprocess.Popen[str]) -> None:
+    """Cordon the server so that PostgreSQL runs on the agent, and wait until rows are being loaded."""
+    until(lambda: lost_cluster.has_started(f"join {SPARES[1]}") or child.poll() is not None, 600, 0.05)
+    until(lambda: lost_cluster.kubectl("cordon", SPARES[0]).status == 0 or child.poll() is not None, 120, 0.5)
+    until(lambda: lost_cluster.has_started(f"load {DATABASE}/docfast") or child.poll() is not None, 600, 0.05)
+    (primary,) = [pod for pod in lost_cluster.items("pods") if pod["metadata"]["name"] == f"{CLUSTER}-1"]
+    assert primary["spec"]["nodeName"] == SPARES[1]
+    until(lambda: lost_cluster.is_loading() or child.poll() is not None, 60, 0.05)
+    assert child.poll() is None, wait_for_command(child)
+
+
+def kill_during_step(lost_cluster: LostCluster, child: subprocess.Popen[str], step: str) -> None:
+    until(lambda: lost_cluster.has_started(step) or child.poll() is not None, 600, 0.05)
+    assert child.poll() is None, wait_for_command(child)
+    child.kill()
+    wait_for_command(child)
+
+
+def steps_to_kill(mode: str) -> list[str]:
+    first, second = SPARES
+    node_steps = [f"files {first}"]
+    if mode == "etcd":
+        node_steps += [
+            f"datastore {first}",
+            f"first-start {first}",
+            "remove-stale-objects",
+            f"start {first}",
+            f"join {second}",
+        ]
+    else:
+        node_steps += [f"start {first}", f"join {second}", "objects apply"]
+    return [
+        *node_steps,
+        f"postgres {DATABASE}",
+        f"load {DATABASE}/docfast",
+        f"rename-database {DATABASE}/docfast",
+        "resume-workloads",
+    ]

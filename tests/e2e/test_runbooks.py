@@ -1,0 +1,281 @@
+"""Run each recovery runbook in the situation that it describes.
+
+The tests share one cluster and depend on their order. The cluster starts healthy, is destroyed, and is then restored in
+several ways.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pyrage
+import pytest
+
+from drkit.common.progress import PlainReporter
+from drkit.lab import docker_engine, running_lab
+from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit.lab.rehearse import declare_coredns_patch
+from drkit.lab.workload import artifacts
+from tests.support.hetzner.old_cluster import power_off
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.lost_cluster import SPARES
+from tests.support.lab.runbook_environment import RunbookLab, finish
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from docker import DockerClient
+
+    from tests.support.lab.lab_commands import LabUser
+
+
+pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+
+DATABASE = "postgres/main-db"
+
+
+@pytest.fixture(scope="module")
+def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[RunbookLab]:
+    """Start a two-node lab with the workload, serve it as a Hetzner project, and back it up twice."""
+    name = f"{lab_user.prefix}-runbooks"
+    options = ("--servers", "1", "--agents", "1", "--workload", "--json")
+    lab = lab_user.run("up", *options, name=name).json()
+    files = lab_user.home / "state/drkit/labs" / name
+    archive = artifacts.save_archive(sorted(artifacts.ensure_images(docker_engine, PlainReporter()).values()))
+    token = (files / HCLOUD_TOKEN).read_text().strip()
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        serve_lab_api(docker_engine, name, token, PlainReporter(), images=archive) as api,
+    ):
+        patch.setenv("XDG_STATE_HOME", str(lab_user.home / "state"))
+        assert locate_lab_files(name).directory == files
+        runbook_lab = RunbookLab(lab_user, lab, running_lab.require_lab(docker_engine, name), docker_engine, api, files)
+        declare_coredns_patch(runbook_lab.config)
+        runbook_lab.prepare()
+        runbook_lab.write_documents(10)
+        runbook_lab.backup()
+        runbook_lab.last_good_time = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        runbook_lab.kubectl("-n", "docfast", "create", "configmap", "later", "--from-literal=day=two")
+        runbook_lab.point = runbook_lab.backup()["id"]
+        yield runbook_lab
+    lab_user.run("down", name=name)
+
+
+def run_runbook(runbook_lab: RunbookLab, page: str) -> list[str]:
+    """Run all commands of a runbook and return the output of each block."""
+    return [result.out for result in runbook_lab.run_runbook(page)]
+
+
+def test_deleted_object_is_restored(runbook_lab: RunbookLab) -> None:
+    before = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
+    runbook_lab.kubectl("-n", "docfast", "delete", "configmap", "settings")
+    differences, written, _, manifest = run_runbook(runbook_lab, "deleted-object")
+    assert "later" in differences
+    assert "recovered" in written
+    assert "name: settings" in manifest
+    after = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
+    assert after["data"] == before["data"]
+
+
+def test_restore_into_another_namespace_leaves_live_objects_unchanged(runbook_lab: RunbookLab) -> None:
+    before = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
+    _, listing, _ = run_runbook(runbook_lab, "restore-to-namespace")
+    assert "configmap/settings" in listing
+    after = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "configmap", "settings", "-o", "json"))
+    assert after["metadata"]["resourceVersion"] == before["metadata"]["resourceVersion"]
+
+
+def test_rehearsal_does_not_disturb_the_live_application(runbook_lab: RunbookLab) -> None:
+    _, listing, _ = run_runbook(runbook_lab, "rehearse")
+    assert "deployment.apps/docfast" in listing
+    assert runbook_lab.serves_all_documents()
+
+
+def test_unresponsive_application_runbook_shows_pods_and_ingress(runbook_lab: RunbookLab) -> None:
+    pods, routes = run_runbook(runbook_lab, "sites-down-after-restore")
+    assert "docfast" in pods
+    assert runbook_lab.host in routes
+
+
+def test_damaged_database_is_restored_and_the_damaged_copy_is_kept(runbook_lab: RunbookLab) -> None:
+    primary = json.loads(
+        runbook_lab.kubectl("-n", "postgres", "get", "clusters.postgresql.cnpg.io", "main-db", "-o", "json")
+    )
+    pod = primary["status"]["currentPrimary"]
+    in_pod = ("-n", "postgres", "exec", pod, "-c", "postgres", "--", "psql", "-XqtA", "-d")
+    runbook_lab.kubectl(*in_pod, "docfast", "-c", "delete from web_document")
+    assert not runbook_lab.serves_all_documents()
+    run_runbook(runbook_lab, "damaged-database")
+    until(runbook_lab.serves_all_documents, 60, 0.5)
+    listing = runbook_lab.kubectl(*in_pod, "postgres", "-c", "select datname from pg_database").split()
+    assert {"docfast", "docfast_damaged"} <= set(listing)
+
+
+def test_restore_onto_the_live_cluster_is_refused(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "target-not-empty")
+    assert runbook_lab.serves_all_documents()
+
+
+def test_restore_elsewhere_needs_confirmation_while_the_old_cluster_is_alive(runbook_lab: RunbookLab) -> None:
+    with runbook_lab.spare_target():
+        run_runbook(runbook_lab, "old-cluster-alive")
+    assert runbook_lab.serves_all_documents()
+
+
+def test_vault_diagnostics_succeed_on_a_healthy_vault(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "vault-does-not-open")
+
+
+def test_points_are_recovered_from_the_bundle_after_losing_the_drkit_machine(runbook_lab: RunbookLab) -> None:
+    original = runbook_lab.config.read_text()
+    key = pyrage.x25519.Identity.generate()
+    (runbook_lab.directory / "identity").write_text(f"{key}\n")
+    runbook_lab.config.write_text(f'{original}\nescrow: {{recipients: ["{key.to_public()}"]}}\n')
+    exported = finish(runbook_lab.shell("drkit keys export --to escrow.age"))
+    assert exported.status in {0, 3}, exported
+    assert "NOT INCLUDED: k3s-token" not in exported.out
+    existing_ids = {point["id"] for point in finish(runbook_lab.shell("drkit points --json")).json()["points"]}
+    assert existing_ids
+    runbook_lab.config.unlink()
+    try:
+        checked, _, points = run_runbook(runbook_lab, "drkit-machine-lost")
+        assert "descriptor is intact and signed" in checked
+        assert {point for point in existing_ids if point in points} == existing_ids
+        assert Path("/dev/shm/escrow/keys/k3s-token").read_text().strip()
+    finally:
+        runbook_lab.config.write_text(original)
+        shutil.rmtree("/dev/shm/escrow", ignore_errors=True)
+
+
+def test_incomplete_point_is_used_only_when_accepted(runbook_lab: RunbookLab) -> None:
+    original = runbook_lab.config.read_text()
+    (runbook_lab.directory / "nowhere").write_text("postgresql://nobody@127.0.0.1:1/nothing\n")
+    runbook_lab.config.write_text(f"{original}\ndatabases: [{{name: nothing, dsn: {{file: nowhere}}}}]\n")
+    runbook_lab.point = runbook_lab.backup(status=3)["id"]
+    runbook_lab.config.write_text(original)
+    refused = finish(runbook_lab.shell(f"drkit restore --to {TARGET} --point {runbook_lab.point} --plan"))
+    assert refused.status == 16, refused
+    run_runbook(runbook_lab, "incomplete-point")
+
+
+def test_backup_succeeds_with_a_volume_that_no_source_covers(runbook_lab: RunbookLab) -> None:
+    """The last test in this file restores this backup."""
+    original = runbook_lab.config.read_text()
+    claim = {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "cache", "namespace": "docfast"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}},
+    }
+    web = json.loads(runbook_lab.kubectl("-n", "docfast", "get", "deployment", "docfast", "-o", "json"))
+    container = {
+        **{key: web["spec"]["template"]["spec"]["containers"][0][key] for key in ("name", "image")},
+        "command": ["sleep", "infinity"],
+        "volumeMounts": [{"name": "cache", "mountPath": "/cache"}],
+    }
+    pod = {
+        "containers": [container],
+        "tolerations": web["spec"]["template"]["spec"].get("tolerations", []),
+        "volumes": [{"name": "cache", "persistentVolumeClaim": {"claimName": "cache"}}],
+        "terminationGracePeriodSeconds": 0,
+    }
+    labels = {"app": "cache"}
+    deployment = {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "cache", "namespace": "docfast"},
+        "spec": {
+            "replicas": 1,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": pod},
+        },
+    }
+    for obj in (claim, deployment):
+        runbook_lab.kubectl("apply", "-f", "-", stdin=json.dumps(obj))
+    runbook_lab.kubectl("-n", "docfast", "rollout", "status", "deployment", "cache", "--timeout=120s")
+    # Use separate vaults, so that the other restores do not have to accept an empty volume.
+    lines = [line for line in original.splitlines() if not line.startswith(("  cluster: {url", "  databases: {url"))]
+    vaults = [f"  {name}: {{url: with-{name}, passphrase: {{file: passphrase}}}}" for name in ("cluster", "databases")]
+    lines[lines.index("vaults:") + 1 : lines.index("vaults:") + 1] = vaults
+    (runbook_lab.directory / "with-volume.yaml").write_text("\n".join([*lines, ""]))
+    result = finish(runbook_lab.shell("XDG_STATE_HOME=$PWD/with-volume drkit backup --config with-volume.yaml --json"))
+    assert result.status == 0, f"{result.out}\n{result.err}"
+    for obj in (deployment, claim):
+        runbook_lab.kubectl("delete", "-f", "-", stdin=json.dumps(obj))
+
+
+def test_lost_cluster_is_restored_and_dns_can_be_reverted(runbook_lab: RunbookLab) -> None:
+    runbook_lab.destroy_nodes()
+    before = runbook_lab.dns_records()
+    status, plan, result = run_runbook(runbook_lab, "every-server-lost")
+    assert "datastore" in status
+    assert "server-1" in plan
+    assert result.endswith("; Kubernetes objects and row counts match the backup\n")
+    until(runbook_lab.serves_all_documents, 120, 1)
+    refused = finish(runbook_lab.shell(runbook_lab.blocks("revert-cutover")[0].text))
+    assert refused.status == 14, refused
+    power_off(runbook_lab.api)
+    assert run_runbook(runbook_lab, "revert-cutover")
+    assert runbook_lab.dns_records() == before
+
+
+def test_restore_resumes_after_a_server_limit_and_a_kill(runbook_lab: RunbookLab) -> None:
+    runbook_lab.api.project.injected.limits = {"servers": 1}
+    plan_block, restore_block = runbook_lab.blocks("earlier-time")[1:]
+    points = runbook_lab.run_block(runbook_lab.blocks("earlier-time")[0]).out
+    assert runbook_lab.point in points
+    runbook_lab.run_block(plan_block)
+    stopped = finish(runbook_lab.shell(restore_block.text))
+    assert (stopped.status, "server limit exceeded" in stopped.err) == (1, True), stopped
+    runbook_lab.api.project.injected.limits = {}
+    runbook_lab.kill_during_step(runbook_lab.blocks("server-unavailable")[0], f"postgres {DATABASE}")
+    run_runbook(runbook_lab, "restore-interrupted")
+    until(runbook_lab.serves_all_documents, 120, 1)
+
+
+def test_starting_again_removes_what_the_restore_created(runbook_lab: RunbookLab) -> None:
+    power_off(runbook_lab.api)
+    removed, _ = run_runbook(runbook_lab, "start-again")
+    assert "server-1" in removed
+    assert not runbook_lab.serves_all_documents()
+
+
+def test_cluster_is_restored_with_a_fresh_identity(runbook_lab: RunbookLab) -> None:
+    run_runbook(runbook_lab, "fresh-identity")
+    until(runbook_lab.serves_all_documents, 120, 1)
+    power_off(runbook_lab.api)
+    runbook_lab.run_block(runbook_lab.blocks("start-again")[0])
+
+
+def test_cluster_is_restored_on_existing_hosts(runbook_lab: RunbookLab) -> None:
+    with runbook_lab.spare_target() as addresses:
+        run_runbook(runbook_lab, "existing-servers")
+        until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
+
+
+def test_cluster_is_restored_through_a_jump_host(runbook_lab: RunbookLab) -> None:
+    with runbook_lab.spare_target(jump_host="bastion") as addresses:
+        run_runbook(runbook_lab, "private-cluster")
+        until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
+        bastion = running_lab.find_member(runbook_lab.engine, runbook_lab.topology, "bastion")
+        assert bastion is not None
+        _, ssh_log = docker_engine.exec_in(bastion, "journalctl", "-u", "ssh", "--no-pager")
+        assert "Accepted publickey for root" in ssh_log
+
+
+def test_workload_starts_with_an_empty_volume_only_when_accepted(runbook_lab: RunbookLab) -> None:
+    original = runbook_lab.config.read_text()
+    shutil.copy(runbook_lab.directory / "with-volume.yaml", runbook_lab.config)
+    refused = finish(runbook_lab.shell(f"drkit restore --to {TARGET}"))
+    assert refused.status == 16, refused
+    assert "docfast/cache" in refused.err
+    output, _ = run_runbook(runbook_lab, "volumes-without-backup")
+    assert "docfast/cache" in output
+    until(runbook_lab.serves_all_documents, 120, 1)
+    runbook_lab.config.write_text(original)

@@ -1,0 +1,81 @@
+"""Runbooks that need a real vault but no cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from psycopg import sql
+
+from tests.support.runbooks import pages
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.support.site import Site
+
+
+def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.run("backup")
+    site.run("backup")
+    newest = site.points()[0]
+    page = site.run("runbook", "incomplete-point").out
+    assert f"> The newest recovery point is {newest['id']}, started at " in page
+    assert f"--point {newest['id']} --accept-incomplete" in page
+    assert "--at <time> --plan" in site.run("runbook", "earlier-time").out
+    site.vault.rename(site.path / "elsewhere")
+    page = site.run("runbook", "incomplete-point").out
+    assert "> The newest recovery point is not known" in page
+    assert '--point "$POINT" --accept-incomplete' in page
+
+
+def test_runbook_identifies_the_damaged_point_and_restores_the_intact_one(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
+    site.run("backup")
+    site.run("backup")
+    newest, older = site.points()
+    victim = next(source["archive"] for source in newest["sources"] if source["name"] == "database/shop")
+    (site.path / "database.dump").write_bytes(b"PGDMP something else")
+    site.borg("delete", f"::{victim}")
+    site.borg("create", f"::{victim}", "database.dump")
+    site.environment["VERIFIED_POINT"] = older["id"]
+    verified, listing, restored = site.run_runbook(pages()["verification-failed"])
+    assert f"FAIL  point {newest['id']}" in verified.out
+    assert older["id"] in listing.out
+    assert "; row counts match the backup" in restored.out
+    with site.connect(target) as connection:
+        assert connection.execute("select count(*) > 0 from customer").fetchone() == (True,)
+
+
+def test_missing_privilege_is_named_and_restore_succeeds_once_granted(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    target = absent_database()
+    site.write({"shop": small_database}, targets={"shop": target})
+    site.run("backup")
+    with site.connect("postgres") as server:
+        server.execute("create role bare login password 'plain-secret'")
+    try:
+        (site.path / "to-0.dsn").write_text(site.postgres.address(target, user="bare", password="plain-secret"))
+        refused, retry = pages()["missing-prerequisite"].blocks
+        assert "may not create it" in site.run_block(refused).err
+        with site.connect("postgres") as server:
+            server.execute("alter role bare superuser")
+        assert "; row counts match the backup" in site.run_block(retry).out
+    finally:
+        with site.connect("postgres") as server:
+            server.execute(sql.SQL("drop database if exists {} with (force)").format(sql.Identifier(target)))
+            server.execute("drop role bare")
+
+
+def test_external_database_is_restored_without_kubectl(
+    site: Site, small_database: str, absent_database: Callable[..., str]
+) -> None:
+    page = pages()["damaged-external-database"]
+    site.write({"shop": small_database}, extra_yaml=page.settings[0])
+    site.environment["SPARE_DSN"] = site.postgres.address(absent_database())
+    site.run("backup")
+    assert "; row counts match the backup" in site.run_runbook(page)[0].out

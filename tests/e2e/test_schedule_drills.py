@@ -1,0 +1,87 @@
+"""Scheduled drills and rehearsals, run as real processes.
+
+The cluster is only an in-memory API server, and the rehearsal has no Docker engine.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from drkit.drill.verdict import INVALID, PASSED, outcome_label
+from drkit.restore.nodes.stale_objects import NODES, PODS
+from tests.support.http_sink import sink
+from tests.support.kube.api_server import NAMESPACES, memory_api, resource
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.schedule.schedulers import (
+    job_record_path,
+    job_status,
+    running_scheduler,
+    simulate_downtime,
+    stop_scheduler,
+)
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from drkit.cluster.kube.api import Object
+    from tests.support.site import Site
+
+
+DRILLS, REHEARSAL = "drills", "rehearsal"
+JOBS = """
+schedule: {prune: null, verify: null, verify_deep: null, drills: {cron: 0 4 * * *, suite: own}, rehearsal: 0 5 * * *}
+drills: {allow: [shop-pod-deleted]}
+"""
+SCENARIO = """
+title: The shop's only pod is deleted
+suite: [own]
+steady: {for: 2s}
+probes: [{kind: http, url: "http://%s/", window: 30s, session: false}]
+faults: [{fault: delete-pod, on: {pod: any, labels: {app: shop}}, lasts: 2s, options: {grace: 0}}]
+"""
+
+
+def pod(uid: str) -> Object:
+    owner = {"kind": "ReplicaSet", "name": "shop", "uid": "of-the-set", "controller": True}
+    metadata = {"namespace": "shop", "name": "shop", "uid": uid, "labels": {"app": "shop"}, "ownerReferences": [owner]}
+    status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+    return {"metadata": metadata, "spec": {}, "status": status}
+
+
+def test_scheduled_drill_reaches_a_verdict_and_failed_rehearsal_is_reported(site: Site, small_database: str) -> None:
+    site.environment["DOCKER_HOST"] = "unix:///nowhere/docker.sock"
+    with memory_api() as api, sink() as page:
+        leases = resource("leases", "Lease", "coordination.k8s.io")
+        api.resources = [NAMESPACES, NODES, PODS, leases]
+        api.add(NAMESPACES, {"metadata": {"name": "kube-system", "uid": "the-cluster"}})
+        api.add(PODS, pod("first"))
+        site.write({"shop": small_database}, extra_yaml=JOBS)
+        cluster_config = f"{{name: shop, kubeconfig: {kubeconfig(site.path, api.url)}}}"
+        site.config.write_text(site.config.read_text().replace("{name: shop}", cluster_config, 1))
+        (site.path / "chaos").mkdir()
+        (site.path / "chaos/shop-pod-deleted.yaml").write_text(SCENARIO % page.address)
+        site.run("backup", "databases")
+        site.run("verify", "latest")
+        simulate_downtime(site, DRILLS, REHEARSAL)
+        with running_scheduler(site) as child:
+            until(lambda: not api.objects[PODS.path], seconds=120)
+            page.status, request_count = 503, len(page.sent)
+            until(lambda: len(page.sent) > request_count + 3)
+            api.put(PODS, pod("second"))
+            page.status = 200
+            until(
+                lambda: all(json.loads(job_record_path(site, job).read_text())["last"] for job in (DRILLS, REHEARSAL)),
+                120,
+            )
+            logs = stop_scheduler(child)
+    drill, rehearsal = (job_status(site, job)["last"] for job in (DRILLS, REHEARSAL))
+    [file] = (site.path / "state/drkit/drills").glob("*.verdict.json")
+    verdict = json.loads(file.read_text())
+    assert verdict["outcome"] in {PASSED, INVALID}, "on a busy machine the prober is late, and the drill proves nothing"
+    assert drill["exit_code"] == verdict["exit_code"]
+    assert f"suite own: {outcome_label(verdict['outcome'])}, 1 drills" in drill["summary"]
+    assert verdict["series"][0]["failed"] >= 3
+    assert rehearsal["exit_code"] == 16
+    assert "Docker" in rehearsal["summary"]
+    changes = {line["job"]: line["event"]["change"] for line in logs if "event" in line}
+    assert changes[REHEARSAL] == "failure"

@@ -1,0 +1,177 @@
+"""Status output, status page, metrics and notifications, end to end with a real vault."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import tarfile
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+import pyrage
+import pytest
+import urllib3
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support import html_checks
+from tests.support.http_sink import Sink, sink
+from tests.support.site import PASSPHRASE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.support.site import Site
+
+
+IDENTITY = pyrage.x25519.Identity.generate()
+ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'
+OFFSITE = ", offsite: true"
+NOTIFY = f"notify: {{urls: [{{env: NOTIFY_URL}}]}}\n{ESCROW}"
+
+
+NO_ESCROW = "there is no escrow bundle (a copy of the keys): if this machine is lost, the vaults cannot be decrypted"
+
+
+@pytest.fixture
+def receiver() -> Iterator[Sink]:
+    """Run a receiver for notifications."""
+    with sink() as server:
+        yield server
+
+
+def _drain_messages(receiver: Sink) -> list[tuple[str, str]]:
+    messages = [json.loads(request.body) for request in receiver.sent]
+    receiver.sent.clear()
+    return [(message["type"], f"{message['title']}\n{message['message']}") for message in messages]
+
+
+def _export_and_move(site: Site, *, expect: int = 0) -> None:
+    site.run("keys", "export", "--to", "b.age", expect=expect)
+    (site.path / "b.age").rename(site.path / "moved.age")
+
+
+def _sample_value(text: str, name: str, **labels: str) -> float:
+    [value] = [
+        sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.name == name and labels.items() <= sample.labels.items()
+    ]
+    return value
+
+
+def test_status_tracks_backup_verification_escrow_and_vault_loss(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    page = site.path / "status.html"
+
+    assert "repository" in site.run("status", "--html", str(page), expect=10).err
+    assert "Would be lost" in "".join(html_checks.self_contained(page.read_text()).texts)
+    site.run("notify")
+    assert [kind for kind, _ in _drain_messages(receiver)] == ["failure"]
+
+    site.run("backup")
+    verdict, *lines = site.run("status", expect=24).out.splitlines()
+    assert verdict.endswith(": AT RISK")
+    risks = [line.removeprefix("  ! ") for line in lines if line.startswith("  ! ")]
+    assert risks == ["no backup has been verified by a restore", NO_ESCROW]
+    site.run("notify")
+    [(kind, message)] = _drain_messages(receiver)
+    assert kind == "failure"
+    assert "next: drkit verify --deep" in message
+    assert "resolved after" in message
+
+    site.run("verify", "--deep")
+    assert site.run("status", expect=24).out.splitlines()[:2] == [verdict, f"  ! {NO_ESCROW}"]
+    _export_and_move(site)
+    assert site.run("status", "--html", str(page)).out.splitlines()[0].endswith(": SAFE")
+    status = site.run("status", "--json").json()
+    assert (status["verdict"], status["reasons"]) == ("safe", [])
+    assert "Safe:" in "".join(html_checks.self_contained(page.read_text()).texts)
+    site.run("notify")
+    site.run("notify")
+    assert [kind for kind, _ in _drain_messages(receiver)] == ["success"]
+
+    file = site.path / "drkit.prom"
+    site.run("metrics", "--textfile", str(file))
+    text = file.read_text()
+    assert _sample_value(text, "drkit_status", verdict="safe") == 1
+    assert _sample_value(text, "drkit_source_size_bytes", source="database/shop") > 1000
+    assert _sample_value(text, "drkit_source_duration_seconds", source="database/shop") >= 0
+    assert _sample_value(text, "drkit_verification_timestamp_seconds", level="restored") > 1e9
+
+    site.vault.rename(site.path / "elsewhere")
+    assert _sample_value(site.run("metrics").out, "drkit_status", verdict="would be lost") == 1
+    site.run("notify")
+    [(kind, message)] = _drain_messages(receiver)
+    assert kind == "failure"
+    assert PASSPHRASE not in message + text + page.read_text()
+
+
+def test_secrets_newer_than_the_escrow_bundle_are_a_risk(site: Site, small_database: str, receiver: Sink) -> None:
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
+    site.run("backup")
+    site.run("verify", "--deep")
+    site.run("keys", "export", "--to", "b.age")
+    assert site.run("status", "--json", expect=24).json()["reasons"] == [
+        "the escrow bundle is on the same disk as the keys"
+    ]
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    _export_and_move(site, expect=3)
+    assert site.run("status", "--json", expect=24).json()["reasons"] == ["the escrow bundle is missing notify.urls.0"]
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW)
+    _export_and_move(site)
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/"
+    site.write(
+        {"shop": small_database}, vault=OFFSITE, extra_yaml=ESCROW.replace("external:", "prune: null, external:")
+    )
+    assert site.run("status", "--json").json()["verdict"] == "safe"
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    site.run("keys", "rotate", "signing-key")
+    [reason] = site.run("status", "--json", expect=24).json()["reasons"]
+    assert reason == "the escrow bundle is older than notify.urls.0, signing_key, signing_key.pub"
+    _export_and_move(site)
+    assert site.run("status", "--json").json()["verdict"] == "safe"
+    with tarfile.open(fileobj=BytesIO(pyrage.decrypt((site.path / "moved.age").read_bytes(), [IDENTITY]))) as bundle:
+        file = bundle.extractfile("keys/notify.urls.0")
+        assert file is not None
+        assert file.read().decode() == f"json://{receiver.address}/\n"
+
+
+def test_rejected_test_notification_fails_without_leaking_the_url(
+    site: Site, small_database: str, receiver: Sink
+) -> None:
+    site.environment["NOTIFY_URL"] = f"json://{receiver.address}/token-0123456789abcdef"
+    site.write({"shop": small_database}, vault=OFFSITE, extra_yaml=NOTIFY)
+    receiver.status = 403
+    refused = site.run("notify", "--test", expect=1)
+    assert "notify.urls.0" in refused.err
+    assert "0123456789abcdef" not in refused.out + refused.err
+    receiver.status = 200
+    site.run("notify", "--test")
+    assert "a test notification" in _drain_messages(receiver)[-1][1]
+
+
+def test_metrics_endpoint_refreshes_and_stops_on_sigterm(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.run("backup")
+    with site.start("metrics", "--serve", "0", "--every", "1") as served:
+        assert served.stderr is not None
+        port_match = re.search(r"port (\d+)", served.stderr.readline())
+        assert port_match is not None
+        address = f"http://127.0.0.1:{port_match[1]}/metrics"
+        assert _sample_value(_scrape(address), "drkit_points") == 1
+        site.run("backup")
+        while _sample_value(_scrape(address), "drkit_points") != 2:  # bounded by the test's timeout
+            pass
+        served.send_signal(signal.SIGTERM)
+        assert served.wait(30) == 130
+    with pytest.raises(urllib3.exceptions.HTTPError):
+        _scrape(address)
+
+
+def _scrape(address: str) -> str:
+    return urllib3.request("GET", address, retries=False, timeout=30).data.decode()

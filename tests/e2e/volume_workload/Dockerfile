@@ -1,0 +1,13 @@
+# The one image of tests/e2e/test_volumes.py: the CSI node plugin, MariaDB, Redis and SQLite.
+ARG BASE
+FROM ${BASE} AS installed
+RUN apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
+        python3 python3-h2 sqlite3 redis-server mariadb-server-core mariadb-client \
+    && find /usr/bin -name 'mariadb-*' ! -name mariadb-dump ! -name mariadb-install-db -delete \
+    && rm -rf /var/lib/apt /var/cache /usr/share/doc /usr/share/man /usr/share/locale /usr/share/perl /usr/lib/*/perl \
+    && mkdir -p /run/mysqld
+FROM scratch
+COPY --from=installed / /
+COPY csi_node.py /
+ENV PATH=/usr/sbin:/usr/bin

@@ -1,0 +1,1 @@
+"""The reference cluster, and changes that break and fix each audit rule."""

@@ -1,0 +1,1 @@
+"""Drill records, faults and servers for probes."""

@@ -1,0 +1,91 @@
+"""Helpers that edit drill records and inspect verdicts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar
+
+from drkit.drill.judge.judge import judge_record
+from drkit.drill.record import FAILED, OK, ProbeResult, RecordEntry
+from drkit.drill.resolved_scenario import CONTROL, HTTP
+from tests.support.drill.record_builder import RecordBuilder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from drkit.drill.verdict import Verdict
+
+
+E = TypeVar("E", bound=RecordEntry)
+PAGE = "page"
+
+
+def page_drill(outage_seconds: float = 5.0, *, window: float | None = 15.0, every: float = 0.5) -> RecordBuilder:
+    """Return a drill in which a page is down for ``outage_seconds``, starting at the fault."""
+    return RecordBuilder(lasts=20, after=10).probe(
+        PAGE, HTTP, every=every, window=window, outages=[(0.0, outage_seconds)] if outage_seconds else []
+    )
+
+
+def edit_entries(
+    entries: Iterable[RecordEntry], kind: type[E], change: Callable[[E], RecordEntry | None]
+) -> list[RecordEntry]:
+    """Apply ``change`` to entries of one type, dropping those for which it returns None."""
+    edited = [change(entry) if isinstance(entry, kind) else entry for entry in entries]
+    return [entry for entry in edited if entry is not None]
+
+
+def edit_requests(
+    entries: Iterable[RecordEntry], change: Callable[[ProbeResult], RecordEntry | None], probe: str = PAGE
+) -> list[RecordEntry]:
+    """Apply ``change`` to the requests of one probe, dropping those for which it returns None."""
+    return edit_entries(entries, ProbeResult, lambda entry: change(entry) if entry.probe == probe else entry)
+
+
+def fail_requests(
+    entries: Iterable[RecordEntry], *numbers: int, probe: str = PAGE, error: str = "refused"
+) -> list[RecordEntry]:
+    """Mark the requests with these numbers as failed."""
+    return edit_requests(
+        entries,
+        lambda request: replace(request, outcome=FAILED, message=error) if request.number in numbers else request,
+        probe,
+    )
+
+
+def delay_requests(
+    entries: Iterable[RecordEntry], seconds: float, *numbers: int, probe: str = PAGE
+) -> list[RecordEntry]:
+    """Delay the requests with these numbers (default: all) and their responses."""
+    return edit_requests(
+        entries,
+        lambda request: (
+            replace(request, sent=request.due + seconds, at=request.at + seconds)
+            if not numbers or request.number in numbers
+            else request
+        ),
+        probe,
+    )
+
+
+def has_reason(verdict: Verdict, text: str) -> bool:
+    return any(text in reason for reason in verdict.reasons)
+
+
+def has_note(verdict: Verdict, text: str) -> bool:
+    return any(text in note for note in verdict.notes)
+
+
+__all__ = [
+    "CONTROL",
+    "OK",
+    "PAGE",
+    "delay_requests",
+    "edit_entries",
+    "edit_requests",
+    "fail_requests",
+    "has_note",
+    "has_reason",
+    "judge_record",
+    "page_drill",
+]

@@ -1,0 +1,1 @@
+"""Hetzner projects in memory, and the check of their traffic against the OpenAPI document."""

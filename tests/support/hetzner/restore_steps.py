@@ -1,0 +1,36 @@
+"""The provider calls that a restore makes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.provider import DnsRecordSet
+from tests.support.hetzner.old_cluster import RecordingReporter
+
+if TYPE_CHECKING:
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.providers.provider import DesiredResources, ProvisionedServer
+
+
+TOKEN = "a-token-for-tests"
+APEX = "docfast.dev"
+
+
+def hetzner(api: HetznerStandIn, reporter: RecordingReporter | None = None, **overrides: float) -> HetznerProvider:
+    """Return a provider with a short poll interval."""
+    return HetznerProvider(
+        api.token, api.endpoint, reporter or RecordingReporter(), **{"timeout": 20.0, "pause": 0.005, **overrides}
+    )
+
+
+def run_restore_steps(provider: HetznerProvider, desired: DesiredResources) -> list[ProvisionedServer]:
+    """Make all provider calls of a restore in order, and return the new servers."""
+    provider.check(desired)
+    provider.ensure_shared_resources(desired)
+    servers = [provider.ensure_server(desired, server.name) for server in desired.servers]
+    provider.fence(desired)
+    provider.ensure_load_balancer(desired)
+    provider.set_dns_record(desired.restore_id, DnsRecordSet(APEX, "A", ("198.51.100.9",)))
+    provider.set_dns_record(desired.restore_id, DnsRecordSet(f"www.{APEX}", "A", ("198.51.100.9",)))
+    return servers

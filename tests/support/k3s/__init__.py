@@ -1,0 +1,1 @@
+"""Machines that run k3s, and the files of its installations."""

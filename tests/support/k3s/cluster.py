@@ -1,0 +1,80 @@
+"""Constants and pod helpers for the cluster that most k3s tests share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tests.support.k3s.machines import PROBE
+
+if TYPE_CHECKING:
+    from tests.support.k3s.nodes import Node
+
+
+SECRET = "a-token-for-tests"
+TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"
+
+SNAPSHOTS = "/var/lib/rancher/k3s/server/db/snapshots"
+OLD_SNAPSHOTS = ("etcd-snapshot-srv1-1700000000", "etcd-snapshot-srv1-1700000001")
+"""Snapshots created before the server's first start, which its schedule soon prunes."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """One server, and agents with the label ``tier=worker``."""
+
+    server: Node
+    agents: tuple[Node, ...]
+
+    @property
+    def nodes(self) -> tuple[Node, ...]:
+        return (self.server, *self.agents)
+
+
+def container(name: str, **overrides: object) -> dict[str, Any]:
+    """Return the spec of a probe container that responds with ``name``."""
+    return {
+        "name": "probe",
+        "image": PROBE,
+        "imagePullPolicy": "Never",
+        "env": [{"name": "NAME", "value": name}],
+        **overrides,
+    }
+
+
+def pod(name: str, node: str) -> list[dict[str, Any]]:
+    """Return a pod on the given node and a Service of the same name."""
+    spec = {"nodeName": node, "terminationGracePeriodSeconds": 0, "containers": [container(name)]}
+    service = {"selector": {"app": name}, "ports": [{"port": 80, "targetPort": 8080}]}
+    return [
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec},
+        {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": service},
+    ]
+
+
+def pods_running(server: Node) -> set[str]:
+    """Return the names of the ready pods."""
+    return {
+        item["metadata"]["name"]
+        for item in server.get("pods")["items"]
+        if any(status["ready"] for status in item["status"].get("containerStatuses", []))
+    }
+
+
+def fetch_from_pod(server: Node, source: str, url: str) -> str:
+    """Request ``url`` from the pod ``source`` and return the response."""
+    return server.kubectl("exec", source, "--", "/probe", "get", url).output.strip()
+
+
+def all_services_reachable(server: Node) -> bool:
+    """Return whether every pod reaches every Service. A bare name would resolve to the pod itself."""
+    names = ("on-srv1", "on-w1", "on-w2")
+    return all(
+        fetch_from_pod(server, source, f"http://{target}.default/") == target for source in names for target in names
+    )
+
+
+def heartbeat(server: Node, name: str) -> str:
+    """Return when a node last renewed its lease, or an empty string if unknown."""
+    result = server.kubectl("get", "lease", "--namespace=kube-node-lease", name, "--output=jsonpath={.spec.renewTime}")
+    return result.output if result.succeeded else ""

@@ -1,0 +1,62 @@
+"""A node whose ``/etc``, ``/var``, ``/run``, ``/root`` and ``/srv`` are a test's directories, for drkit's scripts."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from drkit.backup.sources.server_files import ServerFilesSource
+from drkit.cluster.nodes.file_archive import NodeFile, read_node_files
+from drkit.cluster.nodes.inventory import LocalNode
+from tests.support.lab.node_access import read_source
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    from drkit.cluster.nodes.node import WatchedProcess
+
+
+_UNSHARE = ("unshare", "--map-root-user", "--mount")
+_ENTER = """
+cd "$1" && shift || exit 1
+for name in var run root srv etc; do mount --no-mtab --no-canonicalize --bind "./$name" "/$name" || exit 1; done
+PATH=/srv/bin:$PATH exec "$@"
+"""
+
+
+@cache
+def _has_namespaces() -> bool:
+    return subprocess.run([*_UNSHARE, "true"], capture_output=True, check=False).returncode == 0
+
+
+class DirectoryNode(LocalNode):
+    """Runs each command in a mount namespace of its own. Scripts in ``/srv/bin`` come first on its path."""
+
+    def __init__(self, root: Path, files: Mapping[str, str]) -> None:
+        if not _has_namespaces():
+            pytest.skip("this machine does not allow user namespaces")
+        super().__init__(root.name)
+        self.root = root
+        for name in ("etc", "var", "run", "root", "srv"):
+            (root / name).mkdir(parents=True)
+        for name, text in {"/srv/bin/systemctl": "#!/bin/sh\n", "/srv/bin/sync": "#!/bin/sh\n", **files}.items():
+            self.path(name).parent.mkdir(parents=True, exist_ok=True)
+            self.path(name).write_text(text)
+            self.path(name).chmod(0o755 if text.startswith("#!") else 0o640)
+
+    def path(self, name: str) -> Path:
+        """Return where one of the node's files is on this machine."""
+        return self.root / name.lstrip("/")
+
+    def back_up(self) -> tuple[dict[str, NodeFile], dict[str, Any]]:
+        """Return the files that a restore reads from the node's archive, and the source's details."""
+        content, details = read_source(ServerFilesSource(self))
+        return read_node_files(io.BytesIO(content)), details
+
+    def _start(self, argv: Sequence[str], size: int, deadline: float | None) -> WatchedProcess:
+        return super()._start([*_UNSHARE, "sh", "-c", _ENTER, "sh", str(self.root), *argv], size, deadline)

@@ -1,0 +1,59 @@
+"""An in-memory cluster and vault, for running real backups without a lab."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.backup.sources.cluster_topology import TopologySource
+from drkit.backup.sources.manifests import ManifestsSource
+from drkit.cluster.kube.client import connect
+from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Secret, VaultConfig
+from drkit.common.progress import PlainReporter
+from drkit.points import catalog
+from drkit.points.signing import load_verifier
+from tests.support.kube.api_server import MemoryApi, memory_api
+from tests.support.vault.memory_vault import MemoryVault
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    import pytest
+
+    from drkit.backup.sources.source import Source
+    from drkit.cluster.nodes.node import Node
+    from drkit.points.descriptor import Descriptor
+
+
+class ClusterSite:
+    """A cluster and its vault."""
+
+    def __init__(self, directory: Path, api: MemoryApi) -> None:
+        self.api, self.vault = api, MemoryVault("cluster")
+        settings = VaultConfig(url=str(directory / "vault"), passphrase=Secret(env="UNSET_VARIABLE"))
+        self.config = Config(vaults={"cluster": settings}, signing_key=Secret(file=directory / "signing.key"))
+
+    def backup(self, *, topology: bool = False, hosts: Sequence[Node] = ()) -> Descriptor:
+        """Back up the manifests, and optionally the topology including ``hosts``."""
+        sources: list[Source] = [ManifestsSource(connect(self.api.access))]
+        if topology:
+            sources.append(TopologySource(connect(self.api.access), hosts, None))
+        run = BackupRun(self.config, {"cluster": self.vault}, SystemClock(), PlainReporter())
+        return run.execute(BackupRequest(sources=sources)).descriptor
+
+    def points(self) -> catalog.Catalog:
+        """Return the vault's catalog."""
+        return catalog.read_catalog(self.config.cluster.name, {"cluster": self.vault}, load_verifier(self.config))
+
+
+@contextmanager
+def cluster_site(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
+    """Yield a site with its own state and cache directories."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(directory / "state"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(directory / "cache"))
+    with memory_api() as api:
+        yield ClusterSite(directory, api)

@@ -1,0 +1,127 @@
+"""A workload whose pod runs real programs on this machine, for command sources."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from drkit.backup.sources.commands import CommandSource
+from drkit.backup.verify_deep import verify_contents
+from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.common.config.sections import CommandSourceConfig
+from drkit.restore.engine.executor import StepCall
+from drkit.restore.engine.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
+from drkit.restore.plan.cluster_plan import LOAD_DUMP
+from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.restore.request import RestoreRequest
+from drkit.restore.workload_data import CommandSteps
+from tests.support.hetzner.old_cluster import RecordingReporter
+from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.fake_pod import LocalExecution
+from tests.support.vault.memory_vault import MemoryVault, store_source
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.points.descriptor import SourceEntry
+    from tests.support.kube.api_server import MemoryApi
+
+
+PODS, SERVICES = resource("pods", "Pod"), resource("services", "Service")
+
+
+class CommandPod:
+    """The API client of a cluster with the Deployment ``shop/db``, whose claim is mounted at ``directory``."""
+
+    def __init__(self, memory: MemoryApi, directory: Path) -> None:
+        self.memory, self._client, self.scratch = memory, connect(memory.access), directory / "tmp"
+        self.scratch.mkdir()
+        self.env = {"PATH": os.environ["PATH"], "TMPDIR": str(self.scratch), "HOME": str(directory)}
+        self.cut_after: int | None = None
+        self.cuts = 0
+        self.earlier_results: dict[str, Any] = {}
+        self.warnings: list[str] = []
+        owner = {"kind": "ReplicaSet", "name": "db-5f7", "controller": True}
+        metadata = {"labels": {"app": "db", "pod-template-hash": "5f7"}, "ownerReferences": [owner], "uid": "1"}
+        container = {"name": "db", "image": "db:1", "volumeMounts": [{"name": "data", "mountPath": str(directory)}]}
+        self.pod: dict[str, Any] = {
+            "metadata": {"namespace": "shop", "name": "db-5f7-x", **metadata},
+            "spec": {
+                "containers": [container],
+                "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}],
+            },
+            "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]},
+        }
+        memory.resources += [PODS, SERVICES]
+        memory.add(PODS, self.pod)
+        memory.add(SERVICES, {"metadata": {"namespace": "shop", "name": "sql"}, "spec": {"selector": {"app": "db"}}})
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    @contextmanager
+    def execute(
+        self, _: str, __: str, ___: str, argv: Sequence[str], *, stdin: bool = False
+    ) -> Iterator[LocalExecution]:
+        """Start a program as the client and a container runtime do."""
+        command, pipe = argv if stdin else terminate_on_eof(argv), subprocess.PIPE
+        with (
+            tempfile.TemporaryFile() as errors,
+            subprocess.Popen(
+                command, env=self.env, stdin=pipe, stdout=pipe, stderr=errors, start_new_session=True
+            ) as child,
+        ):
+            running = LocalExecution(cast("Any", self), child, errors)
+            try:
+                yield running
+            finally:
+                running.abort()
+
+    def run(self, *argv: str, stdin: str = "") -> str:
+        result = subprocess.run(argv, env=self.env, input=stdin, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()
+
+    def source(self, **settings: Any) -> CommandSource:
+        return CommandSource(CommandSourceConfig(workload="shop/db", **settings), cast("Any", self))
+
+    def back_up(self, **settings: Any) -> SourceEntry:
+        """Back up and verify."""
+        self.vault = MemoryVault("cluster")
+        entry = store_source(self.vault, self.source(**settings))
+        report = verify_contents(self.vault, entry, None)
+        assert report is not None
+        assert not report.problems
+        return entry
+
+    def restore(self, entry: SourceEntry, mode: str = PARTIAL, *, is_retry: bool = False, **options: Any) -> list[str]:
+        """Run the restore step, and return the reasons why it was partial."""
+        step = Step(LOAD_DUMP, LOAD_DUMP, "", (), DumpDetails(workload="shop/db", source=entry.name))
+        sources = (PlannedSource(entry.name, "point", 0, 0),)
+        context: Any = SimpleNamespace(
+            plan=RestorePlan("new", (step,), sources, mode=mode, request=RestoreRequest(**options)),
+            config=SimpleNamespace(command_sources=[]),
+            vaults={"cluster": self.vault},
+            sources={entry.name: entry},
+        )
+        attempt: Any = SimpleNamespace(write=lambda **record: self.warnings.append(str(record)))
+        call = StepCall(step, attempt, is_retry=is_retry, results=self.earlier_results, task=RecordingReporter())
+        steps = CommandSteps(context, cast("Any", SimpleNamespace(api=lambda _: self)))
+        self.result: Any = steps.actions()[LOAD_DUMP].run(call)
+        return [reason for _, reason, _ in call.unrestored]
+
+
+@contextmanager
+def command_pod(directory: Path) -> Iterator[CommandPod]:
+    """Yield the pod, and check afterwards that no temporary file is left in it."""
+    with memory_api() as memory:
+        pod = CommandPod(memory, directory)
+        yield pod
+        until(lambda: not list(pod.scratch.glob("drkit.*")))

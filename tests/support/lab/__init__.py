@@ -1,0 +1,1 @@
+"""Labs in containers: starting, querying, losing and restoring them."""

@@ -1,0 +1,93 @@
+"""A runner for drills on the shared lab."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.site import DRKIT, finish
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from tests.support.lab.lab_commands import LabUser
+    from tests.support.site import CommandResult
+
+
+PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
+_SETTLED_SECONDS = 300.0
+
+Lab = dict[str, Any]
+
+
+class DrillRunner:
+    """A wrapper that runs ``drkit drill`` as the lab's user."""
+
+    def __init__(self, lab: Lab, user: LabUser) -> None:
+        self.lab, self._user = lab, user
+        self.chaos = Path(lab["config"]).parent / "chaos"
+
+    def write_scenario(self, name: str, text: str) -> None:
+        self.chaos.mkdir(exist_ok=True)
+        (self.chaos / f"{name}.yaml").write_text(text, encoding="utf-8")
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        """Start ``drkit drill …``."""
+        config = [] if arguments[0] == "report" else ["--config", self.lab["config"]]
+        return subprocess.Popen(
+            ["env", "--default-signal=INT", DRKIT, "drill", *arguments, *config, "--json"],
+            env=self._user.env(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def run_command(self, *arguments: str) -> CommandResult:
+        """Run ``drkit drill …`` to completion."""
+        return finish(self.start(*arguments), COLD_START_SECONDS)
+
+    def run(self, name: str) -> tuple[int, dict[str, Any]]:
+        """Run a scenario and return its exit code and verdict."""
+        result = self.run_command("run", name)
+        assert result.status in {PASSED, EXCEEDED, WRITES_LOST, INVALID}, f"{result.status}\n{result.out}\n{result.err}"
+        verdict: dict[str, Any] = result.json()["verdicts"][0]
+        assert verdict["exit_code"] == result.status
+        return result.status, verdict
+
+    def record_files(self) -> set[Path]:
+        return set((Path(self._user.env()["XDG_STATE_HOME"]) / "drkit" / "drills").glob("*.jsonl"))
+
+    def start_until_fault(self, name: str) -> subprocess.Popen[str]:
+        """Start a scenario with one fault and return once the fault is confirmed."""
+        before = self.record_files()
+        child = self.start("run", name)
+
+        def is_confirmed() -> bool:
+            return any(
+                '"phase":"confirmed"' in path.read_text(encoding="utf-8") for path in self.record_files() - before
+            )
+
+        until(lambda: is_confirmed() or child.poll() is not None, _SETTLED_SECONDS, every=0.1)
+        assert child.poll() is None, child.communicate()
+        return child
+
+    def is_healthy(self) -> bool:
+        status = finish(
+            subprocess.Popen(
+                [DRKIT, "lab", "status", "--name", self.lab["name"], "--json"],
+                env=self._user.env(),
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+        ).json()
+        return bool(status["state"] == "up" and status["workload"]["healthy"])
+
+    def wait_until_healthy(self) -> None:
+        until(self.is_healthy, _SETTLED_SECONDS, every=3.0)  # each check takes 0.5 s of CPU time
+
+    def remove_scenarios(self) -> None:
+        for path in self.chaos.glob("*.yaml"):
+            path.unlink()

@@ -1,0 +1,207 @@
+"""The environment for runbook commands: a lab with the sample workload."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import uuid
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from drkit.lab import running_lab
+from drkit.lab.generated_files import TARGET
+from drkit.lab.rehearse import destroy_nodes
+from drkit.lab.topology import ContainerRole
+from tests.support.lab.lab_commands import kubectl
+from tests.support.lab.lost_cluster import SPARES, request_document, spare_machines
+from tests.support.runbooks import pages
+from tests.support.site import DRKIT, CommandResult
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from docker import DockerClient
+
+    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit.lab.topology import LabTopology
+    from tests.support.lab.lab_commands import LabUser
+    from tests.support.runbooks import Block
+
+
+TIME_PLACEHOLDER = "<time>"
+"""The runbooks' placeholder for the last known good time."""
+_SECONDS = 900.0
+_PAGES = pages()
+
+
+@dataclass
+class RunbookLab:
+    """A lab and its owner's shell.
+
+    Attributes:
+        directory: the directory of ``drkit.yaml``.
+        documents: the application's documents, by key.
+        last_good_time: the value of ``TIME_PLACEHOLDER``, in ISO 8601 and UTC.
+        point: the value of ``$POINT``.
+    """
+
+    user: LabUser
+    lab: dict[str, Any]
+    topology: LabTopology
+    engine: DockerClient
+    api: HetznerStandIn
+    directory: Path
+    documents: dict[str, str] = field(default_factory=dict)
+    last_good_time: str = TIME_PLACEHOLDER
+    point: str = ""
+
+    @property
+    def host(self) -> str:
+        """The application's host name."""
+        return f"docfast.{self.topology.zone}"
+
+    @property
+    def config(self) -> Path:
+        return self.directory / "drkit.yaml"
+
+    def env(self) -> dict[str, str]:
+        """Return the owner's environment, with ``drkit`` and ``kubectl`` on the path."""
+        programs = f"{self.directory / 'bin'}:{Path(DRKIT).parent}:{os.environ['PATH']}"
+        return {**self.user.env(), "PATH": programs, "HCLOUD_ENDPOINT": self.api.endpoint, "POINT": self.point}
+
+    def prepare(self) -> None:
+        """Put ``kubectl`` on the path, and the target ``here`` into the configuration."""
+        (self.directory / "bin").mkdir(exist_ok=True)
+        program = self.directory / "bin/kubectl"
+        container = next(node["container"] for node in self.lab["nodes"] if node["name"] == "server-1")
+        program.write_text(f'#!/bin/sh\nexec docker exec {container} k3s kubectl "$@"\n')
+        program.chmod(0o755)
+        address = next(node["address"] for node in self.lab["nodes"] if node["name"] == "server-1")
+        self.configure_target("here", {"server-1": address}, {}, "known_hosts")
+
+    def configure_target(
+        self, name: str, servers: dict[str, str], agents: dict[str, str], known_hosts: str, jump: str = ""
+    ) -> None:
+        """Add or replace an SSH target in the configuration."""
+        hosts = [[{"name": key, "address": value} for key, value in group.items()] for group in (servers, agents)]
+        ssh = {"user": "root", "key": self.lab["ssh"]["key"], "known_hosts": known_hosts}
+        ssh |= {"jump": jump} if jump else {}
+        line = {"provider": "ssh", "servers": hosts[0], "agents": hosts[1], "ssh": ssh}
+        lines = [text for text in self.config.read_text().splitlines() if not text.startswith(f"  {name}: ")]
+        lines.insert(lines.index("clusters:") + 1, f"  {name}: {json.dumps(line)}")
+        self.config.write_text("\n".join([*lines, ""]))
+
+    def shell(self, text: str) -> subprocess.Popen[str]:
+        """Start a shell script that stops at the first failure."""
+        return subprocess.Popen(
+            ["env", "--default-signal=INT", "bash", "-euo", "pipefail", "-c", text],
+            cwd=self.directory,
+            env=self.env(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+
+    def blocks(self, page: str) -> list[Block]:
+        """Return the command blocks of a runbook with their placeholders filled in."""
+        # There is no terminal for the confirmation prompt.
+        confirmed = f"--destroy --confirm {self.lab['name']}"
+        return [
+            replace(
+                block, text=block.text.replace(TIME_PLACEHOLDER, self.last_good_time).replace("--destroy", confirmed)
+            )
+            for block in _PAGES[page].blocks
+        ]
+
+    def run_runbook(self, page: str) -> list[CommandResult]:
+        return [self.run_block(block) for block in self.blocks(page)]
+
+    def run_block(self, block: Block) -> CommandResult:
+        """Run a command block and assert the exit status that the runbook documents."""
+        result = finish(self.shell(block.text))
+        assert result.status == block.status, (
+            f"{block.text}{result.status}, not {block.status}\n{result.out}\n{result.err}"
+        )
+        return result
+
+    def kill_during_step(self, block: Block, step: str, target: str = TARGET) -> None:
+        """Run a command block and send SIGKILL once the restore has started ``step``."""
+        offsets = self._journal_sizes(target)
+        child = self.shell(block.text)
+        until(lambda: self._has_started(step, target, offsets) or child.poll() is not None, _SECONDS, 0.05)
+        assert child.poll() is None, finish(child)
+        os.killpg(child.pid, signal.SIGKILL)
+        child.communicate()
+
+    def _journal_sizes(self, target: str) -> dict[Path, int]:
+        paths = (self.user.home / "state/drkit/restores" / target).glob("*.jsonl")
+        return {path: path.stat().st_size for path in paths}
+
+    def _has_started(self, step: str, target: str, offsets: dict[Path, int]) -> bool:
+        appended = "".join(
+            path.read_text(errors="replace")[offsets.get(path, 0) :] for path in self._journal_sizes(target)
+        )
+        return f'"step": "{step}", "status": "started"' in appended
+
+    def write_documents(self, count: int) -> None:
+        address = self.lab["load_balancer"]["address"]
+        for number in range(count):
+            key, text = uuid.uuid4().hex, f"document {number}"
+            until(lambda key=key, text=text: request_document(address, self.host, key, text).strip() == key, 60, 0.5)  # type: ignore[misc]
+            self.documents[key] = text
+
+    def serves_all_documents(self, address: str = "") -> bool:
+        """Return whether all documents are served at ``address``, by default the load balancer."""
+        endpoint = address or self.lab["load_balancer"]["address"]
+        return all(request_document(endpoint, self.host, key) == f"{text}\n" for key, text in self.documents.items())
+
+    def kubectl(self, *words: str, stdin: str | None = None) -> str:
+        """Run a kubectl command that must succeed on the lab's original server."""
+        result = kubectl(self.lab, *words, stdin=stdin)
+        assert result.status == 0, result.err
+        return result.out
+
+    def backup(self, *options: str, status: int = 0) -> dict[str, Any]:
+        """Run a backup and return its recovery point."""
+        result = finish(self.shell(f"drkit backup --json {' '.join(options)}"))
+        assert result.status == status, f"{result.status}\n{result.out}\n{result.err}"
+        point: dict[str, Any] = result.json()["point"]
+        return point
+
+    def destroy_nodes(self) -> None:
+        """Destroy every node with its disks. The API must know, or it would report the servers as running."""
+        destroy_nodes(self.engine, self.topology, self.api)
+
+    def dns_records(self) -> dict[str, tuple[str, ...]]:
+        dns = self.engine.containers.get(self.topology.first(ContainerRole.DNS).name)
+        return {name: tuple(values) for name, values in running_lab.read_dns(dns).records.items()}
+
+    @contextmanager
+    def spare_target(self, *, jump_host: str = "") -> Iterator[dict[str, str]]:
+        """Create machines as the target ``spare``, optionally behind a jump host."""
+        names = (*SPARES, jump_host) if jump_host else SPARES
+        hosts = self.directory / "spare_hosts"
+        with spare_machines(self.engine, self.topology, self.lab, hosts, names) as addresses:
+            by_name = dict(zip(names, addresses, strict=True))
+            server, agent = SPARES
+            jump = f"root@{by_name[jump_host]}" if jump_host else ""
+            self.configure_target("spare", {server: by_name[server]}, {agent: by_name[agent]}, hosts.name, jump)
+            yield by_name
+
+
+def finish(child: subprocess.Popen[str]) -> CommandResult:
+    """Wait for a started command."""
+    try:
+        out, err = child.communicate(timeout=_SECONDS)
+    except subprocess.TimeoutExpired:
+        os.killpg(child.pid, signal.SIGKILL)
+        out, err = child.communicate()
+        raise AssertionError(f"did not end within {_SECONDS} s\n{out}\n{err}") from None
+    return CommandResult(child.returncode, out, err)

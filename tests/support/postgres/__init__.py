@@ -1,0 +1,1 @@
+"""PostgreSQL servers, standbys, poolers and clients."""

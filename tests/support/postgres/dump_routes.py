@@ -1,0 +1,149 @@
+"""Back up and restore a database between two real servers, in this process, by each route that drkit has."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from drkit.backup.sources.dsn_databases import open_dump
+from drkit.backup.verify_deep import restore_to_scratch
+from drkit.common.config.sections import PostgresqlConfig
+from drkit.common.progress import PlainReporter
+from drkit.lab import postgres as lab_postgres
+from drkit.postgres import programs, roles
+from drkit.postgres.connection import parse_dsn
+from drkit.postgres.database_access import NetworkDatabase
+from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.scratch.start import start_for_extensions
+from drkit.restore.databases import load_and_verify, target_database
+from drkit.restore.databases.load_and_verify import DumpOrigin
+from drkit.restore.databases.target_database import TargetDatabase
+from tests.e2e.test_pod_restore import FixedDestination, SilentTask
+from tests.support.builders import source
+from tests.support.kube.fake_pod import LocalPod
+from tests.support.vault.memory_vault import MemoryVault
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from drkit.backup.verify_deep import ContentReport
+    from drkit.lab.postgres import LabPostgres
+    from drkit.points.descriptor import SourceEntry
+    from drkit.postgres.load_dump import LoadResult
+
+    Access = NetworkDatabase | PodDatabase
+
+ROUTES = ("dsn", "pod", "directory")
+NAME = "billing"
+
+
+@dataclass(frozen=True)
+class CaseServer:
+    """A server with at most one database of a test."""
+
+    postgres: LabPostgres
+    directory: Path
+
+    def sql(self, script: str, database: str = NAME) -> list[Any]:
+        with self.postgres.dsn(database).connect() as connection:
+            cursor = connection.execute(script)
+            return cursor.fetchall() if cursor.description else []
+
+    def databases(self) -> list[str]:
+        return [name for (name,) in self.sql("select datname from pg_database where oid > 16383", "postgres")]
+
+    def clear(self) -> None:
+        for name in self.databases():
+            for (subscription,) in self.sql("select subname from pg_subscription", name):
+                self.sql(f"alter subscription {subscription} set (slot_name = none)", name)
+                self.sql(f"drop subscription {subscription}", name)
+            self.sql(f"alter database {name} is_template false", "postgres")
+            self.sql(f"drop database {name} with (force)", "postgres")
+
+    def create(self, script: str = "", options: str = "") -> None:
+        self.clear()
+        self.sql(f"create database {NAME} {options}", "postgres")
+        self.sql(script)
+
+    def access(self, route: str = "dsn", user: str = "") -> Access:
+        if route == "pod":
+            return PodDatabase(LocalPod(self.postgres, self.directory / "postgres"), "space", "pod", NAME)
+        login = {"user": user, "password": f"{user}-password"} if user else {}
+        staging = self.directory / "staging" if route == "directory" else None
+        return NetworkDatabase(parse_dsn(self.postgres.address(NAME, **login), "dsn"), staging, ())
+
+
+@dataclass(frozen=True)
+class CaseBackup:
+    """A dump in a vault."""
+
+    entry: SourceEntry
+    origin: DumpOrigin
+
+    def target(self, access: Access) -> TargetDatabase:
+        return TargetDatabase(FixedDestination(access) if isinstance(access, PodDatabase) else access, self.entry)
+
+    def load(self, access: Access, *, resumed: bool = False, strict: bool = False) -> LoadResult:
+        return load_and_verify.load_dump(self.target(access), self.origin, sessions=2, resumed=resumed, strict=strict)
+
+    def restore(self, access: Access, *, resumed: bool = False, accept_incomplete: bool = False) -> LoadResult:
+        """Run the steps up to the publication, and return the result with the warnings of all."""
+        target = self.target(access)
+        target_database.check_database(target, must_be_empty=not resumed, accept_incomplete=accept_incomplete)
+        load_and_verify.create_database(target)
+        result = self.load(access, resumed=resumed)
+        result.warnings += load_and_verify.analyze_database(target)
+        result.warnings += load_and_verify.verify_database(target, result.missing)
+        load_and_verify.rename_database(target)
+        return result
+
+
+def back_up(access: Access, staging: Path, *, content: bool = True) -> CaseBackup:
+    vault = MemoryVault()
+    vault.create()
+    with open_dump(access, checksums=content) as running:
+        stored = vault.store("archive", running, file_name="database.dump")
+        details = running.details()
+    entry = source(f"database/{NAME}", archive="archive", size=stored.size, sha256=stored.sha256, details=details)
+    return CaseBackup(entry, DumpOrigin(vault, staging, SilentTask()))
+
+
+def create_roles(source: CaseServer, backup: CaseBackup, access: Access) -> list[str]:
+    """Create the roles of the source that the backup needs, and return the warnings."""
+    warnings: list[str] = []
+    script = roles.dump_globals(source.postgres.dsn(NAME), source.postgres.major, (), role="none").sql.decode()
+    destination = backup.target(access).destination
+    load_and_verify.create_roles(destination, script, backup.entry.details["roles"], warn=warnings.append)
+    return warnings
+
+
+@contextmanager
+def start_server(parent: Path, major: int | None = None, **settings: str) -> Iterator[CaseServer]:
+    """Run a server that has the role ``shop``."""
+    directory = Path(tempfile.mkdtemp(dir=parent))
+    directory.chmod(0o755)
+    with lab_postgres.server(directory, major, {"shared_buffers": "16MB", "autovacuum": "off", **settings}) as postgres:
+        case_server = CaseServer(postgres, directory)
+        case_server.sql("create role shop login password 'shop-password'", "postgres")
+        yield case_server
+    shutil.rmtree(directory)
+
+
+def assert_reported(items: list[Any], patterns: list[str]) -> None:
+    """Assert that the sorted items match the patterns, one each."""
+    assert len(items) == len(patterns), items
+    for item, pattern in zip(sorted(map(str, items)), patterns, strict=True):
+        assert re.search(pattern, item)
+
+
+def verify_deep(backup: CaseBackup) -> ContentReport:
+    """Restore the backup into a scratch server."""
+    major = programs.client_major(backup.entry.details)
+    extensions = backup.entry.details["versions"]["extensions"]
+    with start_for_extensions(major, PostgresqlConfig(), None, PlainReporter(), extensions) as scratch:
+        return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)

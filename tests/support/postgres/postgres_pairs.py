@@ -1,0 +1,100 @@
+"""A disposable two-instance PostgreSQL cluster in the lab."""
+
+from __future__ import annotations
+
+import json
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tests.support.lab.cluster_queries import (
+    CLUSTERS,
+    apply,
+    cluster_status,
+    get_object,
+    is_healthy,
+    is_replica_in_sync,
+    psql,
+)
+from tests.support.lab.lab_commands import kubectl
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+Lab = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class PostgresPair:
+    lab: Lab
+    namespace: str
+    image: str
+    """The PostgreSQL image, available in the cluster and in the local Docker engine."""
+    name: str = "pair"
+
+    @property
+    def primary(self) -> str:
+        """The primary's pod."""
+        return str(cluster_status(self.lab, self.name, self.namespace)["currentPrimary"])
+
+    @property
+    def replica(self) -> str:
+        """The replica's pod."""
+        return f"{self.name}-{'2' if self.primary.endswith('1') else '1'}"
+
+    def sql(self, database: str, *statements: str) -> str:
+        quoted = database.replace("\\", "\\\\").replace("'", "\\'")
+        conninfo = f"dbname='{quoted}'"
+        outputs = [psql(self.lab, self.primary, self.namespace, conninfo, statement) for statement in statements]
+        return outputs[-1]
+
+    def wait_until_in_sync(self) -> None:
+        """Wait until both instances are ready and the replica has caught up."""
+        until(lambda: is_healthy(self.lab, self.name, self.namespace), 180, 0.5)
+        until(lambda: is_replica_in_sync(self.lab, self.name, self.namespace), 90, 0.5)
+
+    def processes(self, pod: str) -> list[str]:
+        """Return the command lines of a pod's processes."""
+        script = "for entry in /proc/[0-9]*; do tr '\\0' ' ' <$entry/cmdline; echo; done 2>/dev/null; true"
+        command = ["exec", "-n", self.namespace, pod, "-c", "postgres", "--", "sh", "-c", script]
+        return kubectl(self.lab, *command).out.splitlines()
+
+    def is_being_dumped(self, pod: str) -> bool:
+        return any(line.lstrip().startswith("pg_dump ") for line in self.processes(pod))
+
+    def evict(self, pod: str) -> None:
+        """Evict a pod through the API, as a node drain does."""
+        metadata = {"name": pod, "namespace": self.namespace}
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
+        result = kubectl(self.lab, "create", "--raw", path, "-f", "-", stdin=json.dumps(eviction))
+        assert result.status == 0, result.err
+
+
+@contextmanager
+def postgres_pair(lab: Lab, namespace: str) -> Iterator[PostgresPair]:
+    """Create a healthy cluster, and delete its namespace on exit."""
+    main = get_object(lab, CLUSTERS, "main-db", "postgres")
+    assert main is not None
+    cluster = {
+        "apiVersion": "postgresql.cnpg.io/v1",
+        "kind": "Cluster",
+        "metadata": {"name": "pair", "namespace": namespace},
+        "spec": {
+            "instances": 2,
+            "imageName": main["spec"]["imageName"],
+            "imagePullPolicy": "Never",
+            "storage": {"size": "1Gi", "storageClass": "local-path"},
+            "bootstrap": {"initdb": {"database": "shop", "owner": "keeper"}},
+            "affinity": {"podAntiAffinityType": "required"},
+        },
+    }
+    apply(lab, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}, cluster)
+    instances = PostgresPair(lab, namespace, main["spec"]["imageName"])
+    try:
+        until(lambda: is_healthy(lab, "pair", namespace), 240, 0.5)
+        yield instances
+    finally:
+        kubectl(lab, "delete", "namespace", namespace, "--wait=true")

@@ -1,0 +1,1 @@
+"""Simulated restores, and restore steps as processes that a test can kill."""

@@ -1,0 +1,1 @@
+"""Running schedulers and rendered CronJobs."""
