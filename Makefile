@@ -38,7 +38,7 @@ LAB_CORE := tests/e2e/test_lab_workload.py tests/e2e/test_sample_cluster.py -k '
 
 test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
-	@tools/tmp-in-memory $(PYTEST) --junit-xml=build/junit.xml -m 'not lab' tests/unit tests/contract tests/security
+	@tools/tmp-in-memory $(PYTEST) --junit-xml=build/junit.xml -m 'not docker' tests/unit tests/contract tests/security
 	@if tools/engine; then \
 		$(PYTEST) --numprocesses=0 --junit-xml=build/junit-lab.xml $(LAB_CORE); \
 	else \
@@ -48,11 +48,11 @@ test: lint docs ## what CI runs: lint, unit, contract and security tests, and th
 test-all: lint docs fast lab ## run everything except disasters and drills
 
 fast: setup ## run the tests that need no cluster (choose with PYTEST_ARGS="tests/unit -k name")
-	@$(PYTEST) -m 'not lab' $(PYTEST_ARGS)
+	@$(PYTEST) -m 'not docker' $(PYTEST_ARGS)
 
 lab: setup ## run the tests that need a cluster
 	@tools/engine
-	@$(PYTEST) -m 'lab and not disaster and not drill' $(PYTEST_ARGS)
+	@$(PYTEST) -m 'docker and not disaster and not drill' $(PYTEST_ARGS)
 
 disasters: setup ## destroy clusters and restore them in every mode, with interruptions
 	@tools/engine

@@ -85,7 +85,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _start_order(item: pytest.Item) -> tuple[bool, ...]:
-    if item.get_closest_marker("lab") is not None:
+    if item.get_closest_marker("docker") is not None:
         return ()
     return tuple(not item.nodeid.startswith(prefix) for prefix in _LONGEST_FIRST)
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 DATABASES = f"system:serviceaccount:{NAMESPACE}:drkit-databases"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.support.site import CommandResult
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
 
 _NO_OP_NFT = """#!/bin/sh
 # Looks and checks as ever; who asks for a table gets the word that it is there.

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
 
 AUDIT_FINDINGS = 23
 _SECONDS = 300

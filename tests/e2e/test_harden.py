@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 MANIFESTS = "/var/lib/rancher/k3s/server/manifests"

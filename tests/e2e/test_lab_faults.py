@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = pytest.mark.lab
+pytestmark = pytest.mark.docker
 
 TARGET_NODE = "agent-1"
 

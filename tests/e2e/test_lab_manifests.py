@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.client import HttpApi
 
 
-pytestmark = pytest.mark.lab
+pytestmark = pytest.mark.docker
 
 _BUILT_IN = ("", ".k8s.io")
 _CLUSTER_ROLES = Resource(

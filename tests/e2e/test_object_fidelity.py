@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.kube.manifest_export import Exported
 
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("control-plane")]
 
 SHOP = "/api/v1/namespaces/shop"
 VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"

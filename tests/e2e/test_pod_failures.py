@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 pytestmark = [
-    pytest.mark.lab,
+    pytest.mark.docker,
     pytest.mark.disaster,
     pytest.mark.timeout(COLD_START_SECONDS),
     pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.support.site import Site
 
 
-pytestmark = pytest.mark.lab
+pytestmark = pytest.mark.docker
 
 NAMESPACE = "/api/v1/namespaces/kube-system"
 
