@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 
-COREDNS_VERSION = "1.12.4"
-LOCAL_PATH_VERSION = "0.0.30"
+COREDNS_VERSION = "1.13.2"
+LOCAL_PATH_VERSION = "0.0.37"
 KINE_VERSION = "0.17.5"
 KUBE_ROUTER_VERSION = "2.1.0"
 
@@ -117,9 +117,11 @@ ADDONS_MODULE = GoModule(
         ("github.com/coredns/coredns", COREDNS_VERSION),
         ("github.com/rancher/local-path-provisioner", LOCAL_PATH_VERSION),
         ("github.com/cloudnativelabs/kube-router/v2", KUBE_ROUTER_VERSION),
+        ("github.com/coreos/go-iptables", "0.8.0"),  # some module proxies do not serve the one that kube-router names
     ),
     packages=("./coredns", "./kube-router", "./pause", "github.com/rancher/local-path-provisioner"),
     variables=(("main.VERSION", f"v{LOCAL_PATH_VERSION}"),),
+    go="1.26.5",
 )
 """One module for all add-ons: client-go takes most of the compile time, and this way it is compiled once."""
 

@@ -26,6 +26,6 @@ def version_text() -> str:
     """Return the output of ``k3s --version``."""
     return (
         f"k3s version {VERSION} (drkit's stand-in for k3s, not k3s itself)\n"
-        f"over upstream Kubernetes {KUBERNETES_VERSION}, etcd 3.5.16, CoreDNS 1.12.4, local-path-provisioner 0.0.30,\n"
+        f"over upstream Kubernetes {KUBERNETES_VERSION}, etcd 3.5.16, CoreDNS 1.13.2, local-path-provisioner 0.0.37,\n"
         "kube-router 2.1.0 for network policies"
     )
