@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from drkit.postgres.sql_session import SqlSession
 
 
-_RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & exec cat <&3"
+_RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
 _BLOCK = 256 * 1024
 _WATCH_SECONDS = 10.0

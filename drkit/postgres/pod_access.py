@@ -36,7 +36,8 @@ _BLOCK = 64 * 1024
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2
 errors=$(head -c "$size" | "$@" 2>&1 >/dev/null); status=$?
 printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
-exec cat >/dev/null
+cat >/dev/null
+wait
 """
 # The file is unlinked before it is written, so no data is left behind.
 _FILE_SCRIPT = """size=$1 marker=$2 dir=$3; shift 3
@@ -46,7 +47,8 @@ head -c "$size" >&5 || exit 1
 exec 5>&-
 errors=$("$@" /proc/self/fd/6 2>&1 >/dev/null </dev/null); status=$?
 printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
-exec cat >/dev/null
+cat >/dev/null
+wait
 """
 
 _SOCKET_DIRECTORY = "/controller/run"
@@ -187,7 +189,7 @@ class PodDatabase:
 
         Each query has a connection of its own: an open session would delay the server's smart shutdown.
         """
-        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1; done'
+        loop = 'while :; do psql -XqtAw -c "$1" || echo; sleep 1 || exit; done'
         argv = self._client_command("sh", "-c", loop, "poll", query, options="-c search_path=")
         return self._execute(terminate_on_eof(argv), stdin=True)
 

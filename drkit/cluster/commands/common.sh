@@ -4,7 +4,7 @@ set -ef
 work=
 undo() { :; }
 trap 'status=$?; trap "" TERM PIPE; undo >/dev/null 2>&1 || :; rm -rf "$work" || :; exit "$status"' EXIT
-trap 'trap "" TERM; exit 143' TERM PIPE
+trap 'trap "" TERM; exit 143' TERM PIPE URG
 
 fail() { printf '%s\n' "$1" >&2; exit 1; }
 

@@ -41,7 +41,7 @@ restore() {
     } >"$work/config"
     "$server" "$work/config" >"$work/log" 2>&1 &
     source=$!
-    undo() { cli replicaof no one; kill -9 "$source"; }
+    undo() { cli replicaof no one; kill -9 "$source"; wait; }
     until grep -qs 'Ready to accept' "$work/log"; do tick; done
     expect OK replicaof 127.0.0.1 "$source_port"
     until has master_link_status:up; do tick; done

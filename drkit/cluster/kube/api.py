@@ -204,7 +204,7 @@ class PodExecutor(Protocol):
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
     ) -> AbstractContextManager[PodProcess]:
-        """Start a program in a container, which must have ``sh`` and ``cat``.
+        """Start a program in a container, which must have ``sh``, ``cat`` and ``sleep``.
 
         Args:
             argv: must not contain secrets.

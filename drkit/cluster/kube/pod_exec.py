@@ -11,10 +11,12 @@ import logging
 import os
 import re
 import secrets
+import shlex
 import threading
 import time
 from collections import deque
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import resources
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
@@ -29,6 +31,7 @@ from drkit.common.streams import widen_pipe, write_all
 if TYPE_CHECKING:
     import socket
     from collections.abc import Iterator, Sequence
+    from importlib.resources.abc import Traversable
 
     from websockets.sync.client import ClientConnection
 
@@ -48,30 +51,13 @@ _NODE_UNAVAILABLE = re.compile(
     r"|unable to upgrade connection: (pod does not exist|container not found)"
 )
 
-# `cat` forwards stdin and signals the process group at EOF. The runtime starts the shell as a session leader (runc,
-# setsid), so that group contains only the shells, the program and `cat`.
-# The first half of the pipeline sends the signal only after the second half has reported "ready" over an extra pipe.
-# The second half waits for the first one likewise: a shell that has only just forked would lose the signal.
-# "ready" comes from the process that becomes the program, because a signal during a fork reaches only the parent.
-# Only the program keeps stdout open: otherwise the runtime would never report its exit.
-_WATCHER_SCRIPT = """marker=$1; shift
-exec 3<&0 4>&2 </dev/null 2>/dev/null
-trap : TERM
-: | {
-  trap : TERM
-  exec 5<&0 6>/proc/self/fd/0 </dev/null
-  { exec 6>&-; echo ready; cat <&3; read -r ready <&5; kill -s TERM 0; } 4>&- | {
-    exec 2>&4 4>&- 5<&-
-    (echo ready >&6; read -r ready; exec "$@" 6>&-); status=$?
-    trap '' TERM
-    [ "$status" -ne 0 ] || printf %s "$marker"
-    kill -s TERM 0
-    exit "$status"
-  } 3<&-
-}
-exit "$?"
+# A shell cannot call prctl(PR_SET_CHILD_SUBREAPER), but keeps the attribute from Perl, which all Debian images have.
+_START_SUPERVISOR = """exec 4>&2 2>/dev/null
+subreaper='use Config; $call = {x86_64 => 157, aarch64 => 167}->{(split /-/, $Config{archname})[0]};
+$call and syscall($call, 36, 1, 0, 0, 0) == 0 and exec @ARGV; exit 1'
+perl -e "$subreaper" sh -c : </dev/null && exec perl -e "$subreaper" sh -c "$supervisor" "$0" yes "$@"
+exec sh -c "$supervisor" "$0" '' "$@"
 """
-
 
 PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 """The supported exec subprotocols, in order of preference."""
@@ -271,14 +257,21 @@ def parse_exec_status(status: bytes) -> ExecResult:
 
 
 def terminate_on_eof(argv: Sequence[str], marker: str = "") -> list[str]:
-    """Wrap a command so that EOF on stdin terminates it. The container needs ``sh`` and ``cat``.
+    """Wrap a command so that EOF on stdin terminates it. The container needs ``sh``, ``cat`` and ``sleep``.
 
     Container runtimes keep a program running after its client disconnects; they only close stdin.
 
     Args:
         marker: printed after the output if the program succeeds.
     """
-    return ["sh", "-c", _WATCHER_SCRIPT, "watched", marker, *argv]
+    supervisor = shlex.quote(_read_script(resources.files(__package__) / "supervisor.sh"))
+    return ["sh", "-c", f"supervisor={supervisor}\n{_START_SUPERVISOR}", "watched", marker, *argv]
+
+
+def _read_script(file: Traversable) -> str:
+    """Return a shell script without comments and indentation, because it travels in a URL."""
+    lines = (line.lstrip() for line in file.read_text(encoding="utf-8").splitlines())
+    return "\n".join(line for line in lines if line and not line.startswith("#"))
 
 
 @contextmanager

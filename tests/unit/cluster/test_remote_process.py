@@ -68,6 +68,7 @@ def test_end_of_input_just_before_the_fork_stops_the_program(tmp_path: Path) -> 
     """The shell dash blocks signals around a fork, so a signal that arrives then does not reach the child."""
     delays = ["-e", "inject=vfork:delay_enter=500000", "-e", "inject=kill:delay_enter=200000"]
     (tmp_path / "sh").symlink_to("/bin/sh")
+    (tmp_path / "sleep").symlink_to("/bin/sleep")
     # Without `cat` in PATH the input ends at once, and without a delayed fork.
     _assert_stopped(
         ["-f", *delays, "env", f"PATH={tmp_path}", *pod_exec.terminate_on_eof(["/bin/sleep", "60"])], tmp_path

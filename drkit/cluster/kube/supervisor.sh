@@ -1,0 +1,105 @@
+# Run a program in a container, and stop it when stdin ends. Arguments: IS_SUBREAPER MARKER PROGRAM...
+#
+# PID 1 inherits the children of a process that exits. PostgreSQL takes such a child for a crashed backend, and other
+# servers never reap it. So each shell here waits for its children, and programs are stopped from the leaves up.
+# Signals go to single descendants, never to a process group.
+is_subreaper=$1 marker=$2
+shift 2
+[ /proc/self -ef "/proc/$$" ] || { echo "the container has no /proc of its own" >&4; exit 1; }
+exec 3<&0 </dev/null
+
+pause() { sleep "$1" || sleep 1; }
+
+# Print the ids of this process and of its parent.
+identify() {
+    read -r stat </proc/self/stat
+    set -- "${stat%% *}" ${stat##*) }
+    echo "$1 $3"
+}
+
+# Succeed if $1 is a running child of $2, which a reused id is not. Set $state and $ignores_term.
+is_running() {
+    read -r stat <"/proc/$1/stat" || return
+    set -- "$2" ${stat##*) }
+    state=$2 ignores_term=$((${32:-0} >> 14 & 1))
+    [ "$3" = "$1" ] && [ "$state" != Z ]
+}
+
+# Set $children, youngest first: the end of a pipeline must not mistake interrupted input for complete input.
+has_children() {
+    children=
+    for file in "/proc/$1/task/"*/children; do
+        ids=
+        read -r ids <"$file"
+        for id in $ids; do children="$id $children"; done
+    done
+    [ "$children" ]
+}
+
+is_suspended() { ! is_running "$@" || [ "$state" = T ] || [ "$state" = t ]; }
+has_exited() { ! is_running "$@"; }
+
+# Wait up to five seconds for a condition.
+await() {
+    for seconds in 0 0.001 0.01 0.04 0.15 0.3 0.5 1 1 1 1; do
+        "$@" && return
+        pause "$seconds"
+    done
+    return 1
+}
+
+# Signal the suspended process $1 after its descendants. Fail if it has to reap them first.
+terminate() {
+    # A script ignores TERM while it cleans up.
+    is_running "$@" && [ "$ignores_term" = 0 ] || return 0
+    if has_children "$1"; then
+        for child in $children; do stop "$child" "$1"; done
+        # Programs ignore URG by default. A script that waits for its children can trap it, to start no further one.
+        [ "$is_subreaper" ] || { kill -s URG "$1"; return 1; }
+    fi
+    kill -s TERM "$1"
+}
+
+# Stop $1, a child of $2. It is suspended meanwhile, so that it cannot fork, and runs only briefly to reap.
+stop() {
+    local attempts=0
+    is_running "$@" || return 0
+    if [ "$ignores_term" = 0 ] && kill -s STOP "$1"; then
+        while await is_suspended "$@" && ! terminate "$@" && [ $((attempts += 1)) -lt 1000 ]; do
+            kill -s CONT "$1"
+            kill -s STOP "$1"
+        done
+        is_running "$@" && kill -s CONT "$1"
+    fi
+    await has_exited "$@"
+}
+
+forward_input() {
+    (identify; exec cat <&3)
+    read -r program parent <&5
+    until stop "$program" "$parent"; do exec >/dev/null; done
+}
+
+run_program() {
+    read -r forwarder parent
+    (identify >&6; exec "$@" 2>&4 3<&- 4>&- 5<&- 6>&-)
+    status=$?
+    is_running "$forwarder" "$parent" && kill -s KILL "$forwarder" && return "$status"
+    # The input has ended. A script may report success although its children were stopped.
+    return $((status ? status : 143))
+}
+
+# The outer pipe, opened at both ends, carries the program's id back to forward_input.
+: | {
+    exec 5<&0 6>/proc/self/fd/0 </dev/null
+    { exec 6>&-; forward_input; } | run_program "$@"
+}
+status=$?
+
+# A subreaper has inherited what the program left behind. The shell reaps it while it waits for sleep.
+while has_children $$; do
+    for child in $children; do stop "$child" $$; done
+    pause 0.01
+done
+[ "$status" -ne 0 ] || printf %s "$marker"
+exit "$status"
