@@ -5,7 +5,7 @@ LOCK_ENV   := build/lock-venv
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-database drill test test-all fast lab disasters drills lint format bench lock clean
+.PHONY: help setup demo demo-database drill test test-slow test-hours test-all test-real lint format bench lock clean
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -23,45 +23,51 @@ demo: ## back up a cluster in containers, destroy it and restore it
 		$(PYTHON_ENV)/python -m demo shop; \
 	fi
 
-demo-database: setup ## back up one PostgreSQL database, drop it and restore it; needs no Docker
+demo-database: ## back up one PostgreSQL database, drop it and restore it; needs no Docker
+	@tools/setup --demo
 	@$(PYTHON_ENV)/python -m demo shop
 
-drill: setup ## kill the lab's PostgreSQL primary and measure how long users would have noticed
+drill: ## kill the lab's PostgreSQL primary and measure how long users would have noticed
+	@tools/setup --demo
 	@tools/engine
 	@$(PYTHON_ENV)/python -m demo drill
 
+PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 # More processes than cores, because many tests wait for servers.
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
-PYTEST   := $(PYTHON_ENV)/python -m pytest --numprocesses=3 --dist=loadgroup --max-worker-restart=0
-# Power cuts test the lab rather than drkit and take minutes, so they are left to `make lab`.
-LAB_CORE := tests/e2e/test_lab_workload.py tests/e2e/test_sample_cluster.py -k 'not power_cut'
+WITHOUT_DOCKER = tools/tmp-in-memory $(PYTEST) -m 'not docker' --junit-xml=build/$@.xml \
+	--numprocesses=3 --dist=loadfile --max-worker-restart=0
+# One at a time: a second lab starves the first.
+WITH_DOCKER = $(PYTEST) -m docker --junit-xml=build/$@-docker.xml
 
-test: lint docs ## what CI runs: lint, unit, contract and security tests, and the core of the lab
+test: lint docs ## lint, run the quick tests, and lose and restore a cluster
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
-	@tools/tmp-in-memory $(PYTEST) --junit-xml=build/junit.xml -m 'not docker' tests/unit tests/contract tests/security
-	@if tools/engine; then \
-		$(PYTEST) --numprocesses=0 --junit-xml=build/junit-lab.xml $(LAB_CORE); \
-	else \
-		echo 'NOT TESTED: the container lab, which needs Docker' >&2; \
-	fi
-
-test-all: lint docs fast lab ## run everything except disasters and drills
-
-fast: setup ## run the tests that need no cluster (choose with PYTEST_ARGS="tests/unit -k name")
-	@$(PYTEST) -m 'not docker' $(PYTEST_ARGS)
-
-lab: setup ## run the tests that need a cluster
+	@$(WITHOUT_DOCKER) --stage=quick
 	@tools/engine
-	@$(PYTEST) -m 'docker and not disaster and not drill' $(PYTEST_ARGS)
+	@$(WITH_DOCKER) --stage=quick
 
-disasters: setup ## destroy clusters and restore them in every mode, with interruptions
+test-slow: setup ## run what CI runs after `make test`
+	@tools/prometheus
+	@$(WITHOUT_DOCKER) --stage=slow
 	@tools/engine
-	@$(PYTEST) -m disaster $(PYTEST_ARGS)
+	@$(WITH_DOCKER) --stage=slow
 
-# One at a time: a second lab starves the probes, which makes drills invalid.
-drills: setup ## run every bundled drill scenario on the sample workload
+test-hours: setup ## run what CI does not run
 	@tools/engine
-	@$(PYTEST) --numprocesses=0 -m drill $(PYTEST_ARGS)
+	@$(PYTEST) --junit-xml=build/$@.xml --stage=hours
+
+# By default, a run is named after the contents of the checkout, so that a change starts a new one.
+RUN ?= $(shell git ls-files -z --cached --others --exclude-standard | xargs -0 cat 2>/dev/null | sha256sum | cut -c -12)
+
+test-all: ## run every test; continues after an interruption, and with RUN=NAME also after a change
+	@$(MAKE) --keep-going test test-slow test-hours PYTEST_ARGS='--no-skips --passed=build/passed/$(RUN) $(PYTEST_ARGS)'
+	@rm build/passed/$(RUN)
+
+DRKIT_LAB_REAL ?= 1
+
+test-real: setup ## restore and drill on the released k3s, CloudNativePG and Traefik; needs a container registry
+	@tools/engine
+	@DRKIT_LAB_REAL=$(DRKIT_LAB_REAL) $(PYTEST) -m real --no-skips --junit-xml=build/$@.xml
 
 lint: setup ## check style, formatting, layers and types
 	@$(PYTHON_ENV)/ruff check .

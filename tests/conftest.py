@@ -10,7 +10,7 @@ import shutil
 import signal
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -20,13 +20,16 @@ from drkit.common import process, progress, redaction
 from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.lab import postgres as lab_postgres
 from drkit.lab.docker_engine import connect
+from drkit.lab.releases import STAND_IN_DEPLOYMENT
 from drkit.lab.storage_box_server import run_borg_server
 from drkit.restore.databases.staging_database import staging_name
 from tests.support.hetzner import hetzner_openapi
+from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres import stand_in_image
 from tests.support.security.simulation import Simulation
 from tests.support.site import Site
+from tests.support.stages import not_applicable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,9 +40,12 @@ if TYPE_CHECKING:
     from drkit.lab.storage_box_server import BorgServer
 
 
+pytest_plugins = ["tests.support.stages"]
+
 _numbers = itertools.count(1)
 _TEST_LAB_NAME = re.compile(r"test-(\d+)(-.*)?")
 _LONGEST_FIRST = (
+    "tests/e2e/",
     "tests/security/test_storage_box_owner.py",
     "tests/contract/hetzner/",
     "tests/contract/vault/",
@@ -58,11 +64,6 @@ settings.load_profile("drkit")
 gc.set_threshold(50_000)
 
 
-def pytest_configure() -> None:
-    """Run every lab on the stand-ins, so that no result depends on whether a container registry is reachable."""
-    os.environ["DRKIT_LAB_REGISTRY"] = "none"
-
-
 @pytest.fixture(autouse=True)
 def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the developer's terminal, and switches that an earlier test parsed, from changing the output."""
@@ -70,23 +71,14 @@ def _default_output(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(variable, raising=False)
 
 
-@pytest.hookimpl(tryfirst=True)  # xdist reads the marks in this same hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Group tests by file for xdist, so that expensive fixtures are created only once.
-
-    All files that use the shared lab form one group, and the k3s suite declares its own groups. Lab tests run first
-    because they take longest.
-    """
+    """Start long files first. The shared lab runs until the end, so it comes after the tests with their own labs."""
     items.sort(key=_start_order)
-    lab_files = {item.path for item in items if "lab" in getattr(item, "fixturenames", ())}
-    for item in items:
-        if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group("lab" if item.path in lab_files else str(item.path)))
 
 
 def _start_order(item: pytest.Item) -> tuple[bool, ...]:
     if item.get_closest_marker("docker") is not None:
-        return ()
+        return ("lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name,)
     return tuple(not item.nodeid.startswith(prefix) for prefix in _LONGEST_FIRST)
 
 
@@ -258,3 +250,17 @@ def workload(lab_user: LabUser, lab: dict[str, object]) -> dict[str, object]:
     """Deploy the sample workload to the shared lab and return the lab's status."""
     status: dict[str, object] = lab_user.run("up", "--workload", "--json", name=lab_user.prefix).json()
     return status
+
+
+@pytest.fixture
+def k3s_stand_in(lab: dict[str, Any]) -> None:
+    """Limit a test to a shared lab that runs the stand-in for k3s."""
+    if lab["k3s"]["kind"] != "stand-in":
+        not_applicable("the lab runs the real k3s")
+
+
+@pytest.fixture
+def operator_stand_in(workload: dict[str, Any]) -> None:
+    """Limit a test to a shared lab that runs the stand-in for CloudNativePG."""
+    if get_object(workload, "deployment", STAND_IN_DEPLOYMENT, "cnpg-system") is None:
+        not_applicable("the lab runs the real CloudNativePG")

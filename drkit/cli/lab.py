@@ -78,6 +78,7 @@ def up(
 
     Images are pulled or built on first use. A new lab runs k3s, CloudNativePG and Traefik if their images can be
     pulled, and stand-ins otherwise. Set DRKIT_LAB_REGISTRY to a mirror to pull from, or to "none" for the stand-ins.
+    With DRKIT_LAB_REAL=1, the command fails instead of using a stand-in.
     """
     release = load_custom_k3s(k3s, k3s_images)
     spec = LabSpec(name, servers, agents, datastore, "" if release is None else release.digest, memory, disk)

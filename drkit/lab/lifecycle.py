@@ -128,6 +128,7 @@ def _start_cluster(
     except (DrkitError, DockerException) as error:
         if spec.k3s_image is None or locate_lab_files(spec.name).was_ready:
             raise
+        releases.check_stand_in_allowed(releases.K3S, f"{spec.k3s_image} did not become ready: {error}")
         reporter.warn(
             f"{spec.k3s_image} did not become ready: {error}\n"
             f"continuing with the stand-in for k3s; {releases.REGISTRY_VARIABLE}=none skips this attempt"

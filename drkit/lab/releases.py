@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 REGISTRY_VARIABLE = "DRKIT_LAB_REGISTRY"
 """A mirror to pull all releases from, or ``none`` to run the stand-ins."""
 NO_REGISTRY = "none"
+REAL_VARIABLE = "DRKIT_LAB_REAL"
+"""With ``1``, the lab fails where it would otherwise use a stand-in."""
 
 _log = logging.getLogger(__name__)
 
@@ -68,11 +70,29 @@ class PublishedImage:
         return "/".join(filter(None, (mirror or self.registry, f"{self.repository}:{self.tag}")))
 
 
-K3S = PublishedImage(name="k3s", repository="rancher/k3s", tag=f"v{KUBERNETES_VERSION}-k3s1")
+K3S = PublishedImage(
+    name="k3s", repository="rancher/k3s", tag=os.environ.get("DRKIT_LAB_K3S_TAG") or f"v{KUBERNETES_VERSION}-k3s1"
+)
 CNPG = PublishedImage(
-    name="CloudNativePG", registry="ghcr.io", repository="cloudnative-pg/cloudnative-pg", tag="1.25.1"
+    name="CloudNativePG",
+    registry="ghcr.io",
+    repository="cloudnative-pg/cloudnative-pg",
+    tag=os.environ.get("DRKIT_LAB_CNPG_TAG") or "1.25.1",
 )
 TRAEFIK = PublishedImage(name="Traefik", repository="library/traefik", tag="v3.6.12")
+
+
+def check_stand_in_allowed(release: PublishedImage, reason: str) -> None:
+    """Check that a stand-in may replace ``release``. Call this wherever the lab chooses one.
+
+    Raises:
+        PreflightFailed: the user requires the real releases.
+    """
+    if os.environ.get(REAL_VARIABLE, "") not in {"", "0"}:
+        raise PreflightFailed(
+            f"{REAL_VARIABLE} forbids the stand-in for {release.name}: {reason}",
+            f"make the release available to a new lab, or unset {REAL_VARIABLE}",
+        )
 
 
 def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> str | None:
@@ -80,9 +100,11 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
 
     Raises:
         UsageError: the configured mirror is not a registry's name.
+        PreflightFailed: the stand-in is not allowed.
     """
     mirror = os.environ.get(REGISTRY_VARIABLE, "")
     if mirror == NO_REGISTRY:
+        check_stand_in_allowed(release, f"{REGISTRY_VARIABLE} is {NO_REGISTRY}")
         return None
     if mirror and not _MIRROR.fullmatch(mirror):
         raise UsageError(
@@ -100,6 +122,7 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
     if errors:
         _log.info("pulling %s: %s", reference, errors[-1])
         cause = str(errors[-1]).rpartition(": ")[2]  # Go puts the root cause last
+        check_stand_in_allowed(release, f"cannot pull {reference}: {cause}")
         reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {cause}")
         return None
     return reference
@@ -208,7 +231,7 @@ def choose_components(engine: DockerClient, files: LabFiles, reporter: Reporter)
     """Return the lab's recorded components, or pull what is available. An operator that the user names comes first.
 
     Raises:
-        PreflightFailed: the user's operator is incomplete or unreadable.
+        PreflightFailed: the user's operator is incomplete or unreadable, or a stand-in is not allowed.
     """
     custom = operator_from_environment()
     path = files.directory / _COMPONENTS_FILE
@@ -217,6 +240,9 @@ def choose_components(engine: DockerClient, files: LabFiles, reporter: Reporter)
         return WorkloadComponents(operator=operator, traefik=pull(engine, TRAEFIK, reporter))
     recorded = json.loads(path.read_text(encoding="utf-8"))
     operator = RealOperator(**recorded["operator"]) if recorded["operator"] else None
+    for release, chosen in ((CNPG, custom or operator), (TRAEFIK, recorded["traefik"])):
+        if chosen is None:
+            check_stand_in_allowed(release, "the lab was created with it")
     return WorkloadComponents(operator=custom or operator, traefik=recorded["traefik"])
 
 
@@ -237,5 +263,6 @@ def _pull_operator(engine: DockerClient, reporter: Reporter) -> RealOperator | N
         manifest = manifest.replace(CNPG.reference(), image)
         return RealOperator(patch_operator_manifest(manifest, image), image)
     except (OSError, http.client.HTTPException, PreflightFailed) as error:
+        check_stand_in_allowed(CNPG, f"cannot use its manifest {url}: {error}")
         reporter.warn(f"using the stand-in for CloudNativePG: cannot use its manifest {url}: {error}")
         return None

@@ -5,11 +5,15 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
+import pytest
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 def _wipe_machine(site: Site, target: str) -> Path:

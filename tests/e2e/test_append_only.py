@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.storage_box_server import BorgServer
 
+pytestmark = pytest.mark.slow
+
 
 REPOSITORY = "db"
 PAGE = pages()["archives-missing"]

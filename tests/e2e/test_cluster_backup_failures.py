@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.support.site import Site
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 MORE_THAN_A_PAGE = 600

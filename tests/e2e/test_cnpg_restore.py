@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.support.site import Site
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 NAMESPACE = "postgres"

@@ -10,6 +10,8 @@ import pytest
 if TYPE_CHECKING:
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 VALID_CONFIG = """cluster: {name: shop}
 vaults:

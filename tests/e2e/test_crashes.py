@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     import subprocess
     from collections.abc import Callable
 
+pytestmark = pytest.mark.slow
+
 
 def _vault_size(site: Site) -> int:
     return sum(file.stat().st_size for file in (site.vault / "data").rglob("*") if file.is_file())

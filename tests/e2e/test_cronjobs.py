@@ -12,9 +12,7 @@ import yaml
 
 from drkit.schedule.cronjob_objects import labels
 from tests.support.lab.cronjobs import (
-    IMAGE,
     NAMESPACE,
-    NO_IMAGE_REASON,
     SUITE,
     applied,
     build_secrets,
@@ -35,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 DATABASES = f"system:serviceaccount:{NAMESPACE}:drkit-databases"
@@ -154,7 +152,6 @@ def image(workload: Lab) -> None:
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
 @pytest.mark.parametrize(
     ("job", "namespace", "sources"),
     [
@@ -178,7 +175,6 @@ def test_job_creates_a_complete_recovery_point(
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
 def test_backup_prune_verify_and_drill_jobs_all_run(workload: Lab, tmp_path: Path) -> None:
     run_drkit(workload, "backup", "databases")  # creates the signing key
     drills = {"allow": [SUITE], "address": workload["load_balancer"]["address"]}
@@ -233,7 +229,6 @@ def hundred_databases(workload: Lab) -> Iterator[list[str]]:
 
 
 @pytest.mark.usefixtures("image")
-@pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON)
 def test_hundred_databases_sharded_over_four_pods_form_one_point(
     workload: Lab, tmp_path: Path, hundred_databases: list[str]
 ) -> None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from drkit.lab.postgres import LabPostgres
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 TARGETS = (

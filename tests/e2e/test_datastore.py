@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.ssh import SshNode
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
@@ -98,7 +98,7 @@ class TestLabNode(NodeSuite):
 
 _COUNT_KEYS = """
 set -e
-PATH=/usr/local/lib/k3s-standin/bin:$PATH
+PATH=/opt/etcd/usr/bin:$PATH
 cd "$(mktemp -d)"
 trap 'kill -9 $!; wait; rm -r "$PWD"' EXIT
 etcdutl snapshot restore /tmp/copied --data-dir default.etcd >&2
@@ -111,7 +111,7 @@ etcdctl --endpoints unix://client:0 --command-timeout 40s get "" --from-key --li
 def etcdutl(node: SshNode, snapshot: bytes) -> dict[str, Any]:
     """Return a snapshot's status as etcd's own tools report it."""
     script = 'cat >/tmp/copied && exec "$@" snapshot status /tmp/copied --write-out json'
-    argv = ["sh", "-c", script, "sh", "/usr/local/lib/k3s-standin/bin/etcdutl"]
+    argv = ["sh", "-c", script, "sh", "/opt/etcd/usr/bin/etcdutl"]
     result = node.run(argv, stdin=snapshot, deadline=60)
     assert result.status == 0, result.stderr
     status: dict[str, Any] = json.loads(result.stdout)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.support.site import CommandResult
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 _NO_OP_NFT = """#!/bin/sh
 # Looks and checks as ever; who asks for a table gets the word that it is there.
@@ -48,6 +48,7 @@ def probe_series(verdict: dict[str, Any], probe: str, *, session: bool = False) 
     return next(entry for entry in verdict["series"] if (entry["probe"], entry["session"]) == (probe, session))
 
 
+@pytest.mark.usefixtures("operator_stand_in")
 def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -> None:
     before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
     status, verdict = runner.run("primary-pod-killed")
@@ -114,7 +115,7 @@ faults:
 
 
 @pytest.fixture
-def asynchronous(runner: DrillRunner) -> Iterator[None]:
+def asynchronous(operator_stand_in: None, runner: DrillRunner) -> Iterator[None]:
     """Switch the sample workload to asynchronous replication during the test."""
     assert set_synchronous_mode(runner, "false").status == 0
     yield

@@ -36,9 +36,12 @@ from tests.support.postgres.dump_routes import (
     verify_deep,
 )
 from tests.support.postgres.standby import standby
+from tests.support.stages import not_applicable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+pytestmark = pytest.mark.slow
 
 
 CASES = {path.stem: path.read_text() for path in sorted(Path(__file__).with_name("dump_cases").glob("*.sql"))}
@@ -73,7 +76,7 @@ def _directives(script: str, name: str) -> list[str]:
 
 def _create_case(case_server: CaseServer, case: str) -> str:
     if any(case_server.postgres.major > int(major) for major in _directives(CASES[case], "UP-TO-VERSION")):
-        pytest.skip("this version refuses such a database")
+        not_applicable("this version refuses such a database")
     case_server.create(CASES[case])
     return CASES[case]
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from drkit.postgres.load_dump import RefusedObject
 
+pytestmark = pytest.mark.slow
+
 
 SCHEMAS = "select nspname, nspowner::regrole::text, nspacl::text from pg_namespace where nspname !~ '^pg_' order by 1"
 

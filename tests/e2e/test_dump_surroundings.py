@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup.verify_deep import ContentReport
 from drkit.cli.checks import service_checks
 from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
@@ -37,6 +36,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.postgres import LabPostgres
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 NOTES = """create table note (id int primary key, words text, twice int generated always as (id * 2) stored);
@@ -308,13 +309,7 @@ def test_newer_target(source: CaseServer, lab_directory: Path, tmp_path: Path) -
         assert newer.sql("table users") == [("system_user",)]
 
 
-def _require_extension(server: CaseServer, name: str) -> None:
-    if not server.sql(f"select 1 from pg_available_extensions where name = '{name}'", "postgres"):
-        pytest.skip(f"{name} is not installed")
-
-
-def test_pg_cron_runs_no_job_before_the_verification(source: CaseServer, lab_directory: Path, tmp_path: Path) -> None:
-    _require_extension(source, "pg_cron")
+def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_path: Path) -> None:
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
     with start_server(lab_directory, None, **settings) as server:
         server.create("""create extension pg_cron; create table tick ();
@@ -327,25 +322,6 @@ def test_pg_cron_runs_no_job_before_the_verification(source: CaseServer, lab_dir
         load_and_verify.rename_database(backup.target(access))
         until(lambda: server.sql("select count(*) from tick") > restored, every=0.2)
         assert server.sql("select to_regclass('cron.drkit_jobs')") == [(None,)]
-
-
-@pytest.mark.parametrize("exists", [False, True])
-def test_timescaledb(source: CaseServer, lab_directory: Path, tmp_path: Path, exists: bool) -> None:
-    _require_extension(source, "timescaledb")
-    settings = {"shared_preload_libraries": "timescaledb", "timescaledb.license": "apache"}
-    with start_server(lab_directory, None, **settings, **{"timescaledb.telemetry_level": "off"}) as server:
-        server.create("create extension timescaledb")
-        server.sql("""create table device (id int primary key); insert into device values (1);
-            create table reading (at timestamptz not null, device int references device, unique (at, device));
-            select create_hypertable('reading', 'at');
-            insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g""")
-        backup = back_up(server.access(), tmp_path)
-        (server.create if exists else server.clear)()
-        assert backup.restore(server.access()).refused == []
-        server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
-        assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
-        assert server.sql("table pg_db_role_setting") == []
-    assert verify_deep(backup) == ContentReport()
 
 
 def test_verification_names_a_missing_timescaledb(source: CaseServer, tmp_path: Path) -> None:

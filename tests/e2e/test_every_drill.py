@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.support.site import CommandResult
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.drill, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REFERENCE = ("--memory", "2", "--disk", "6")
 """The reference topology, with memory and disk limits that a fault can exhaust."""

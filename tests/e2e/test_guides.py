@@ -31,6 +31,7 @@ from tests.support.guide_reader import Reader, fill_in
 from tests.support.lab.cluster_queries import cluster_status
 from tests.support.lab.drill_runner import EXCEEDED, DrillRunner, Lab
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lost_cluster import workload_images
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import guide
 from tests.support.waiting import until
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 AUDIT_FINDINGS = 23
 _SECONDS = 300
@@ -267,7 +268,6 @@ def test_point_in_time_recovery(cluster_owner: Reader, workload: Lab) -> None:
         psql("select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name like 'drkit%'")
 
 
-@pytest.mark.drill
 def test_lab(lab_owner: Reader, lab_user: LabUser, docker_engine: DockerClient) -> None:
     """The example removes its lab, so it cannot use the shared one. It runs first, to have the machine alone."""
     name = f"{lab_user.prefix}-guide"
@@ -277,7 +277,6 @@ def test_lab(lab_owner: Reader, lab_user: LabUser, docker_engine: DockerClient) 
     assert not docker_engine.containers.list(all=True, filters={"name": name})
 
 
-@pytest.mark.drill
 def test_drills(lab_owner: Reader, workload: Lab, lab_user: LabUser) -> None:
     """The page's YAML is for Hetzner, so the lab's own settings apply. The verdict depends on the machine's speed."""
     runner = DrillRunner(workload, lab_user)
@@ -288,8 +287,7 @@ def test_drills(lab_owner: Reader, workload: Lab, lab_user: LabUser) -> None:
     runner.wait_until_healthy()
 
 
-@pytest.mark.disaster
-def test_restore(
+def test_restore_of_a_cluster(
     reader: Reader, lab_user: LabUser, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The example needs a cluster that is lost, so it cannot use the shared lab."""
@@ -297,7 +295,7 @@ def test_restore(
     lab = lab_user.run("up", "--servers", "1", "--agents", "1", "--workload", "--json", name=name).json()
     files, topology = Path(lab["config"]).parent, running_lab.require_lab(docker_engine, name)
     token = (files / HCLOUD_TOKEN).read_text().strip()
-    images = artifacts.save_archive(sorted(artifacts.ensure_images(docker_engine, PlainReporter()).values()))
+    images = workload_images(docker_engine, lab)
     monkeypatch.setenv("XDG_STATE_HOME", lab_user.env()["XDG_STATE_HOME"])
     with serve_lab_api(docker_engine, name, token, PlainReporter(), images=images) as api:
         old = RunbookLab(lab_user, lab, topology, docker_engine, api, files)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 MANIFESTS = "/var/lib/rancher/k3s/server/manifests"
@@ -130,7 +130,7 @@ def assert_ok(result: CommandResult) -> CommandResult:
 
 
 @pytest.fixture
-def hardener(lab: Lab, lab_user: LabUser) -> Iterator[Hardener]:
+def hardener(lab: Lab, lab_user: LabUser, k3s_stand_in: None) -> Iterator[Hardener]:
     """Yield a hardener, and restore the packaged CoreDNS afterwards."""
     runner = Hardener(lab, lab_user)
     runner.declare(PATCH)

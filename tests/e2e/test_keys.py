@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
     from drkit.lab.storage_box_server import BorgServer
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Owner:

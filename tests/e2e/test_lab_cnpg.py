@@ -24,13 +24,14 @@ from tests.support.lab.cluster_queries import (
     try_psql,
 )
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.stages import not_applicable
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 
@@ -245,7 +246,7 @@ def test_primary_holds_the_lease_of_its_cluster(cnpg_lab: Lab) -> None:
     if get_object(cnpg_lab, "deployment", releases.STAND_IN_DEPLOYMENT, "cnpg-system") is None:
         crd = kubectl(cnpg_lab, "get", "crd", CLUSTERS, "-o", "json")
         if "primaryLease" not in crd.out:
-            pytest.skip("this operator is older than 1.30")
+            not_applicable("this operator is older than 1.30")
 
     def held_lease() -> dict[str, Any] | None:
         lease = get_object(cnpg_lab, "lease", "pair", NAMESPACE) or {}
@@ -295,7 +296,7 @@ def test_cluster_with_lost_volumes_is_not_reinitialized(cnpg_lab: Lab, image: st
     kubectl(cnpg_lab, "delete", CLUSTERS, "-n", NAMESPACE, "lost", "fresh")
 
 
-@pytest.mark.skipif(releases.operator_from_environment() is not None, reason="applies only to the operator stand-in")
+@pytest.mark.usefixtures("operator_stand_in")
 def test_stand_in_identifies_itself_in_its_name_and_log(workload: Lab) -> None:
     deployments = list_objects(workload, "deployments", "cnpg-system")
     assert [deployment["metadata"]["name"] for deployment in deployments] == ["cnpg-stand-in-controller-manager"]

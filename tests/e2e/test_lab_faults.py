@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = pytest.mark.docker
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 TARGET_NODE = "agent-1"
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.client import HttpApi
 
 
-pytestmark = pytest.mark.docker
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 _BUILT_IN = ("", ".k8s.io")
 _CLUSTER_ROLES = Resource(

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = pytest.mark.docker
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 TOKEN = "a-token-for-tests"
 PAGE = "drkit lab provider test"

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.common.errors import DrkitError, UsageError
+from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
 from drkit.lab import image_recipes, lifecycle, packages, releases, running_lab
 from drkit.lab.generated_files import locate_lab_files
-from drkit.lab.image_build import ensure_base, ensure_image, ensure_layer
+from drkit.lab.image_build import ensure_base, ensure_image, ensure_lab_node, ensure_layer
 from drkit.lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
 from drkit.lab.k3s import standin_build
 from drkit.lab.lab_status import collect_status
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 REPORTER = PlainReporter()
 _MULTICALL = """\
@@ -51,7 +51,7 @@ def mirror(docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.Monk
         monkeypatch.setenv(releases.REGISTRY_VARIABLE, running.address)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         monkeypatch.setattr(releases, "MANIFEST_URL", f"http://{running.address}/cnpg.yaml")
-        for variable in (releases.MANIFEST_VARIABLE, releases.IMAGE_VARIABLE):
+        for variable in (releases.MANIFEST_VARIABLE, releases.IMAGE_VARIABLE, releases.REAL_VARIABLE):
             monkeypatch.delenv(variable, raising=False)
         yield running
 
@@ -155,11 +155,38 @@ def test_pull_of_the_operator_needs_its_manifest(
     assert "/cnpg.yaml" in mirror.requests
 
 
+@pytest.mark.slow
+def test_real_lab_refuses_each_stand_in(
+    mirror: Mirror, spec: LabSpec, docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(releases.REAL_VARIABLE, "1")
+    files = locate_lab_files(spec.name)
+    with pytest.raises(PreflightFailed, match="for k3s: cannot pull"):
+        lifecycle.up(docker_engine, spec, REPORTER)
+    with pytest.raises(PreflightFailed, match="for k3s: the lab was created"):
+        ensure_lab_node(docker_engine, spec, None, REPORTER)
+    with pytest.raises(PreflightFailed, match="for CloudNativePG: cannot pull"):
+        releases.choose_components(docker_engine, files, REPORTER)
+    serve_failing_program(mirror, releases.CNPG, tmp_path)
+    with pytest.raises(PreflightFailed, match="for CloudNativePG: cannot use its manifest"):
+        releases.choose_components(docker_engine, files, REPORTER)
+    files.create_missing()
+    releases.record_components(files, releases.WorkloadComponents(operator=releases.RealOperator("", ""), traefik=None))
+    with pytest.raises(PreflightFailed, match="for Traefik: the lab was created with it"):
+        releases.choose_components(docker_engine, files, REPORTER)
+    monkeypatch.setenv(releases.REGISTRY_VARIABLE, "none")
+    with pytest.raises(PreflightFailed, match="for Traefik: DRKIT_LAB_REGISTRY is none"):
+        releases.pull(docker_engine, releases.TRAEFIK, REPORTER)
+
+
 def test_failing_k3s_is_replaced_by_the_stand_in(
-    mirror: Mirror, spec: LabSpec, lab_user: LabUser, tmp_path: Path
+    mirror: Mirror, spec: LabSpec, lab_user: LabUser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user gets k3s's own error and a working lab, and the next ``up`` does not try again."""
     serve_failing_program(mirror, releases.K3S, tmp_path)
+    monkeypatch.setenv(releases.REAL_VARIABLE, "1")
+    assert "failed to find memory cgroup" in lab_user.run("up", "--agents", "0", name=spec.name, expect=16).err
+    monkeypatch.delenv(releases.REAL_VARIABLE)
     result = lab_user.run("up", "--agents", "0", "--json", name=spec.name)
     assert "failed to find memory cgroup" in result.err
     assert "continuing with the stand-in" in result.err

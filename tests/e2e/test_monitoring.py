@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from drkit.common.progress import PlainReporter
+from drkit.lab.image_build import ensure_base
 from drkit.lab.k3s import standin_build
 from drkit.lab.k3s.standin_build import GoModule
 from drkit.monitor import prometheus
@@ -23,7 +25,11 @@ from tests.unit.monitor.test_metrics import parse_metrics, sample_status
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from docker import DockerClient
+
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 DASHBOARD = ROOT / "monitoring/dashboard.json"
@@ -138,7 +144,7 @@ def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> Non
         assert [title for title, query in sorted(queries) if not evaluate(query)] == []
 
 
-@pytest.mark.skipif(standin_build.find_go() is None, reason="requires a recent Go toolchain")
+@pytest.mark.docker  # without Go on this machine, a container compiles the validator
 @pytest.mark.parametrize(
     ("original", "replacement", "message"),
     [
@@ -148,9 +154,13 @@ def test_every_dashboard_query_returns_data(tmp_path: Path, gateway: str) -> Non
         ('"type": "table"', '"type": "tabel"', "panels of type tabel are not checked yet"),
     ],
 )
-def test_dashboard_conforms_to_the_grafana_schema(original: str, replacement: str, message: str) -> None:
+def test_dashboard_conforms_to_the_grafana_schema(
+    docker_engine: DockerClient, original: str, replacement: str, message: str
+) -> None:
     """The corrupted variants show that the validator detects errors."""
-    program = standin_build.compile_module(SCHEMA, lambda _: None)["dashboard"]
+    program = standin_build.compile_module(SCHEMA, print, lambda: ensure_base(docker_engine, PlainReporter()))[
+        "dashboard"
+    ]
     text = DASHBOARD.read_text(encoding="utf-8").replace(original, replacement)
     result = subprocess.run([program], input=text, capture_output=True, text=True, timeout=60, check=False)
     assert (result.returncode == 0) is not bool(message), result.stderr

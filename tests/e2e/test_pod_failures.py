@@ -19,9 +19,7 @@ from drkit.points import archive_names
 from drkit.vault.borg import open_vaults
 from tests.support.lab.cluster_queries import cluster_status, get_object, is_healthy, list_objects
 from tests.support.lab.cronjobs import (
-    IMAGE,
     NAMESPACE,
-    NO_IMAGE_REASON,
     applied,
     build_secrets,
     import_image,
@@ -45,12 +43,7 @@ if TYPE_CHECKING:
     Record = Callable[[str, object], None]
 
 
-pytestmark = [
-    pytest.mark.docker,
-    pytest.mark.disaster,
-    pytest.mark.timeout(COLD_START_SECONDS),
-    pytest.mark.skipif(not IMAGE, reason=NO_IMAGE_REASON),
-]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 DATABASE_NAMESPACE, JOB, DATABASE = "postgres", "drkit-databases", "bulky"

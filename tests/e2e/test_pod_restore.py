@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
     from drkit.points.descriptor import SourceEntry
 
+pytestmark = pytest.mark.slow
+
 
 ARCHIVE = "archive"
 VERIFIER = f"SCRAM-SHA-256$4096:c2FsdA==${'A' * 43}=:{'B' * 43}="

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.postgres import LabPostgres
 
+pytestmark = pytest.mark.slow
+
 
 __all__ = ["shop"]
 

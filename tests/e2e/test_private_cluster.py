@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.support.site import Site
 
 
-pytestmark = pytest.mark.docker
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 NAMESPACE = "/api/v1/namespaces/kube-system"
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.e2e.test_dump_cases import CASES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 def test_commands(site: Site, database: Callable[..., str], absent_database: Callable[..., str]) -> None:

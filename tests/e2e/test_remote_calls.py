@@ -7,6 +7,8 @@ import sys
 from collections import Counter
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.lab.storage_box_server import run_storage_box
 
 if TYPE_CHECKING:
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.storage_box_server import BorgServer
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 _LOG_PROGRAMS = """

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
     from drkit.postgres.replication import WalPrimary
 
+pytestmark = pytest.mark.slow
+
 
 __all__ = ["shop"]
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 PARTITION_SECONDS = 70.0
 """Longer than the keepalive timeout of the connections."""
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from drkit.postgres.sql_session import ManagedSession
     from tests.support.vault.memory_vault import MemoryVault
 
+pytestmark = pytest.mark.slow
+
 
 THIS_RESTORE, OTHER_RESTORE = application_name("20260102t030405z-aaaaaa"), application_name("20260102t030405z-bbbbbb")
 TAKE_LOCK = "select pg_advisory_lock(x'64726B6974'::bigint)"

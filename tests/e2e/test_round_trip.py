@@ -7,6 +7,8 @@ import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.postgres.connection import libpq_environment
 
 if TYPE_CHECKING:
@@ -14,6 +16,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.storage_box_server import BorgServer
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 def test_restore_creates_a_missing_database_with_rows_views_and_sequences(

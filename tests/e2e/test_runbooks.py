@@ -20,10 +20,9 @@ from drkit.lab import docker_engine, running_lab
 from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit.lab.hetzner_api.container_backend import serve_lab_api
 from drkit.lab.rehearse import declare_coredns_patch
-from drkit.lab.workload import artifacts
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS
-from tests.support.lab.lost_cluster import SPARES
+from tests.support.lab.lost_cluster import SPARES, workload_images
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.waiting import until
 
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 
 DATABASE = "postgres/main-db"
 
@@ -47,7 +46,7 @@ def runbook_lab(lab_user: LabUser, docker_engine: DockerClient) -> Iterator[Runb
     options = ("--servers", "1", "--agents", "1", "--workload", "--json")
     lab = lab_user.run("up", *options, name=name).json()
     files = lab_user.home / "state/drkit/labs" / name
-    archive = artifacts.save_archive(sorted(artifacts.ensure_images(docker_engine, PlainReporter()).values()))
+    archive = workload_images(docker_engine, lab)
     token = (files / HCLOUD_TOKEN).read_text().strip()
     with (
         pytest.MonkeyPatch.context() as patch,

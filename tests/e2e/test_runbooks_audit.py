@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 
 PAGES = pages(AUDIT) | pages(ALERTS)
 LAB_NAMES = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
 from psycopg import sql
 
 from tests.support.runbooks import pages
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 def test_runbook_shows_the_newest_point_or_reports_that_it_is_unknown(site: Site, small_database: str) -> None:

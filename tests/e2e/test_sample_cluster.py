@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.support.site import Site
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
 def test_every_source_is_backed_up_and_passes_deep_verification(workload: dict[str, Any], site: Site) -> None:

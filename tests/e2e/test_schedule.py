@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.storage_box_server import BorgServer
 
+pytestmark = pytest.mark.slow
+
 
 NIGHTLY = ', schedule: "0 3 * * *"'
 BACKUP_ONLY = "schedule: {prune: null, verify: null, verify_deep: null}"

@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.drill.verdict import INVALID, PASSED, outcome_label
 from drkit.restore.nodes.stale_objects import NODES, PODS
 from tests.support.http_sink import sink
@@ -25,6 +27,8 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object
     from tests.support.site import Site
+
+pytestmark = pytest.mark.slow
 
 
 DRILLS, REHEARSAL = "drills", "rehearsal"

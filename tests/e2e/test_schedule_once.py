@@ -17,6 +17,8 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.slow
+
 
 NIGHTLY = ', schedule: "0 3 * * *"'
 BACKUP = "backup/databases"

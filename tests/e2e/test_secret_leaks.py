@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from drkit.lab.storage_box_server import BorgServer
     from tests.support.kube.api_server import MemoryApi
 
+pytestmark = pytest.mark.slow
+
 
 SECRETS = resource("secrets", "Secret")
 TOKEN_FILE = "var/lib/rancher/k3s/server/token"

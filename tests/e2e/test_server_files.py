@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.ssh import SshNode
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 Lab = dict[str, Any]
 

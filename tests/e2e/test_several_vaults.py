@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def two_vault_site(site: Site, small_database: str, absent_database: Callable[..., str]) -> tuple[Site, str]:

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 IDENTITY = pyrage.x25519.Identity.generate()
 ESCROW = f'escrow: {{recipients: ["{IDENTITY.to_public()}"]}}\nschedule: {{external: true}}'

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from drkit.lab.storage_box_server import BorgServer
 
+pytestmark = pytest.mark.slow
+
 
 LARGE_TABLE_SQL = """
 create table bulky (id int, content text);

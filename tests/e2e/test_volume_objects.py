@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from drkit.cluster import volume_claims
 from drkit.cluster.volume_claims import build_mount_pod
 from drkit.restore.nodes import stale_objects
@@ -12,6 +14,8 @@ from drkit.restore.objects.object_selection import spool_objects
 from drkit.restore.objects.object_verification import verify_objects
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 CLAIM = "/api/v1/namespaces/shop/persistentvolumeclaims/data"
 OBJECTS = """

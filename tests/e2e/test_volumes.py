@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tests.support.lab.lab_commands import LabUser
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 
 MODES = ("etcd", "manifests")
 TOKEN = "a-token-for-tests"

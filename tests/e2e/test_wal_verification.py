@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from drkit.common.source_details import SourceDetails
     from drkit.points.wal_archive import RecoveryWindow
 
+pytestmark = pytest.mark.slow
+
 
 __all__ = ["shop"]
 

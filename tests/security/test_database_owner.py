@@ -20,6 +20,7 @@ from drkit.postgres.pod_access import PodDatabase
 from drkit.postgres.sql_session import quote_identifier
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.pooler import pooler
+from tests.support.stages import not_applicable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -230,7 +231,7 @@ def test_swap_springs_the_trap_without_locks(
     attacker: Attacker, postgres: LabPostgres, monkeypatch: pytest.MonkeyPatch, swap: str
 ) -> None:
     if postgres.major >= 18:
-        pytest.skip("pg_dump 18 reads sequences by OID")
+        not_applicable("pg_dump 18 reads sequences by OID")
     name = attacker.create_trapped_database(SHOP)
     monkeypatch.setattr(dump, "lock_names", lambda *_, **__: attacker.run(name, SWAPS[swap]))
     with pytest.raises(SourceFailed, match="returned 0 rows"):  # too late: the query has been planned

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
@@ -23,6 +22,7 @@ from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
+from drkit.lab.packages import ensure_kubernetes
 from drkit.points import descriptor, signing
 from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.schedule.kustomize import render_tree, write_tree
@@ -63,12 +63,13 @@ def test_jobs_cannot_be_configured_into_a_database_namespace() -> None:
         render_tree(cronjobs_tree.config(cronjobs={"namespace": "postgres"}), "x", {}, {})
 
 
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="needs kubectl for kustomize")
+@pytest.mark.slow
 def test_each_database_job_reaches_one_namespace(tmp_path: Path) -> None:
     """After kustomize, jobs that share drkit's namespace have their own account, Secret, configuration and claim."""
     tree = render_tree(cronjobs_tree.config(databases=DATABASES, cronjobs={"shares": 2}), "x", {}, {})
     write_tree(tree, tmp_path)
-    built = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", tmp_path / "overlays/x"])))
+    kubectl = ensure_kubernetes()["kubectl"]
+    built = list(yaml.safe_load_all(subprocess.check_output([kubectl, "kustomize", tmp_path / "overlays/x"])))
     by_name = {(item["kind"], item["metadata"]["name"]): item for item in built}
     for job, namespace in zip(tree.jobs, TENANTS, strict=False):
         assert len(job.name) <= 52

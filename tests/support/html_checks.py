@@ -78,5 +78,6 @@ def evaluate_in_browser(html: str, script: str, width: int, scratch: Path) -> di
 def _run_browser(scratch: Path, width: int, *arguments: str) -> str:
     browser = next(filter(None, map(shutil.which, _BROWSERS)))
     argv = [browser, "--headless", "--disable-gpu", f"--window-size={width},2000", f"--user-data-dir={scratch}/profile"]
+    argv += ["--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND"]
     argv += ["--no-sandbox"] if os.geteuid() == 0 else []
     return subprocess.run([*argv, *arguments], capture_output=True, text=True, timeout=240, check=True).stdout

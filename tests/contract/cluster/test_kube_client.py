@@ -74,7 +74,7 @@ def lab_api(lab: dict[str, Any]) -> Iterator[WatchableApi]:
     kubectl(lab, "delete", "namespace", NAME, "--wait=false")
 
 
-@pytest.fixture(params=["loopback", pytest.param("lab", marks=pytest.mark.docker)])
+@pytest.fixture(params=["loopback", pytest.param("lab", marks=[pytest.mark.docker, pytest.mark.slow])])
 def api(request: pytest.FixtureRequest) -> WatchableApi:
     """Return a client for each API server."""
     if request.param == "loopback":

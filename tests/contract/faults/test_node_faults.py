@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.lab.machine import Machine
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("faults")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 TRY_NETEM = "unshare --net tc qdisc add dev lo root netem delay 1ms"
 
 

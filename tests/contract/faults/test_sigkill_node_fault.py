@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.support.lab.machine import Machine
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.xdist_group("faults")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 _DRILL = """
 import json, os, signal, sys

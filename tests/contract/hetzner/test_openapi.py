@@ -6,18 +6,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.hetzner.hetzner_openapi import DOCUMENT, Exchange, recorded, violations
+from tests.support.hetzner.hetzner_openapi import Exchange, recorded, violations
 from tests.support.hetzner.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources
 from tests.support.hetzner.restore_steps import run_restore_steps
 
 if TYPE_CHECKING:
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-
-
-pytestmark = pytest.mark.skipif(
-    not DOCUMENT.exists(), reason=f"{DOCUMENT} is missing: no test validates requests to Hetzner's API"
-)
 
 
 def test_restore_conforms(api: HetznerStandIn, provider: HetznerProvider) -> None:

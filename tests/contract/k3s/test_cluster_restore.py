@@ -30,12 +30,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [
-    pytest.mark.docker,
-    pytest.mark.disaster,
-    pytest.mark.timeout(1800),
-    pytest.mark.xdist_group("k3s"),
-]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 KILLS = {
     "datastore": (0.3, 1.5, 4.0),

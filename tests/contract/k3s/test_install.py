@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.support.k3s.nodes import Node
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 URL = "http://127.0.0.1:8000"
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.support.k3s.machines import Machines
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.disaster, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 TOKEN = "/var/lib/rancher/k3s/server/token"
 # No cloud controller runs here to remove the taint of nodes with an external cloud provider.

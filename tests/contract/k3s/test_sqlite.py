@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 _HEARTBEAT_SECONDS = 15.0
 """A kubelet renews its lease every 10 s (Kubernetes, "Nodes")."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from drkit.postgres.scratch.server import ScratchServer
 
 
-pytestmark = pytest.mark.docker
+pytestmark = [pytest.mark.docker, pytest.mark.hours]
 
 
 @pytest.fixture

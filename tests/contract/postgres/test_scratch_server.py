@@ -39,7 +39,9 @@ def parent(lab_directory: Path) -> Path:
     return directory
 
 
-@pytest.fixture(scope="module", params=["local", pytest.param("container", marks=pytest.mark.docker)])
+@pytest.fixture(
+    scope="module", params=["local", pytest.param("container", marks=[pytest.mark.docker, pytest.mark.hours])]
+)
 def start(request: pytest.FixtureRequest, postgres: LabPostgres, parent: Path) -> Start:
     """Return the function that starts a server, for each implementation."""
     if request.param == "local":

@@ -1,10 +1,12 @@
 """Validation of requests to the Hetzner stand-in, and of its answers, against Hetzner's OpenAPI document.
 
-The document is not part of the repository. It describes the Cloud API of July 2026, without Storage Boxes.
+The copy beside this file has the schemas of the Cloud API of July 2026 (https://docs.hetzner.cloud), without Storage
+Boxes.
 """
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 from contextlib import contextmanager
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-DOCUMENT = Path(__file__).parents[4] / "shared/data/hetzner-cloud-openapi.json"
+_DOCUMENT = Path(__file__).with_name("cloud-openapi.json.gz")
 _NOT_COVERED = re.compile(r"/?|/storage_boxes.*|/stand-in/.*")
 _PERMISSION_PROBE: Any = ("POST", "/ssh_keys", {})
 """Invalid on purpose: ``drkit check`` finds out whether a token may write without creating anything."""
@@ -70,9 +72,8 @@ def recorded() -> Iterator[list[Exchange]]:
         return exchange.status, exchange.answer
 
     with pytest.MonkeyPatch.context() as patch:
-        if DOCUMENT.exists():
-            patch.setattr(_Handler, "_body", record_request)
-            patch.setattr(_Handler, "_dispatch", record_response)
+        patch.setattr(_Handler, "_body", record_request)
+        patch.setattr(_Handler, "_dispatch", record_response)
         yield exchanges
 
 
@@ -142,7 +143,7 @@ def _template(path: str) -> str:
 
 @cache
 def _paths() -> Any:
-    paths = json.loads(DOCUMENT.read_text(), object_hook=_updated)["paths"]
+    paths = json.loads(gzip.decompress(_DOCUMENT.read_bytes()), object_hook=_updated)["paths"]
     # 2026-10-05: deleting a load balancer is an action.
     responses = paths["/load_balancers/{id}"]["delete"]["responses"]
     responses.pop("204", None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +13,7 @@ import yaml
 from drkit.common.config.loader import load_config
 from drkit.points.signing import load_or_create_signer
 from drkit.schedule.kustomize import render_tree
+from tests.support import ROOT
 from tests.support.lab.lab_commands import kubectl
 from tests.support.site import DRKIT
 from tests.support.waiting import until
@@ -26,16 +26,15 @@ if TYPE_CHECKING:
 
 Lab = dict[str, Any]
 NAMESPACE = "test-cronjobs"
-IMAGE = os.environ.get("DRKIT_IMAGE", "")
-"""A drkit image in the local Docker engine. Build it with ``docker build -t drkit:lab .``."""
-NO_IMAGE_REASON = "NOT TESTED: DRKIT_IMAGE names no image of drkit; docker build -t drkit:lab ."
+IMAGE = "drkit:lab"
 SUITE = "from-a-pod"
 _TREE_DIRECTORY = "/var/lib/lab/test-cronjobs"
 _FINAL_CONDITIONS = {"Complete", "Failed"}
 
 
 def import_image(lab: Lab) -> None:
-    """Import the drkit image on every node, without a registry."""
+    """Build drkit's image from this checkout, and import it on every node."""
+    subprocess.run([ROOT / "tools/image"], check=True)
     for node in lab["nodes"]:
         command = ["docker", "exec", "-i", node["container"], "k3s", "ctr", "images"]
         with subprocess.Popen(["docker", "save", IMAGE], stdout=subprocess.PIPE) as saved:
@@ -61,7 +60,7 @@ def render_lab_tree(
         cronjobs: extra keys for the ``cronjobs`` section.
     """
     document = yaml.safe_load(Path(lab["config"]).read_text())
-    cronjobs = {"namespace": NAMESPACE, "image": IMAGE or "drkit:lab", "storage": "64Mi", **cronjobs}
+    cronjobs = {"namespace": NAMESPACE, "image": IMAGE, "storage": "64Mi", **cronjobs}
     cluster = {"cnpg": "postgres/main-db"} | ({} if database_names is None else {"databases": database_names})
     changed = {**document, "databases": [cluster], "cronjobs": cronjobs}
     changed.pop("drills", None)

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.progress import PlainReporter
 from drkit.lab import containers, docker_engine, running_lab
+from drkit.lab.generated_files import LabFiles
 from drkit.lab.workload import artifacts
+from drkit.lab.workload.deploy import prepare_images
 from tests.support.lab.lab_commands import kubectl, run_ssh
 from tests.support.site import PASSPHRASE, CommandResult, Site, finish
 from tests.support.waiting import until
@@ -180,10 +182,16 @@ def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: s
     container.reload()
     if not workload:
         return container
-    archive = artifacts.save_archive(sorted(artifacts.ensure_images(engine, PlainReporter()).values()))
+    archive = workload_images(engine, lab)
     subprocess.run(["docker", "exec", str(container.name), "mkdir", "-p", _IMAGES], check=True)
     subprocess.run(["docker", "cp", str(archive), f"{container.name}:{_IMAGES}/workload.tar"], check=True)
     return container
+
+
+def workload_images(engine: DockerClient, lab: Lab) -> Path:
+    """Return an archive of the images that the lab's workload runs, be they releases or stand-ins."""
+    files = LabFiles(Path(lab["config"]).parent)
+    return artifacts.save_archive(sorted(prepare_images(engine, files, PlainReporter())))
 
 
 def wait_for_command(child: subprocess.Popen[str]) -> CommandResult:

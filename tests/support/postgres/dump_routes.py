@@ -141,9 +141,9 @@ def assert_reported(items: list[Any], patterns: list[str]) -> None:
         assert re.search(pattern, item)
 
 
-def verify_deep(backup: CaseBackup) -> ContentReport:
+def verify_deep(backup: CaseBackup, **settings: Any) -> ContentReport:
     """Restore the backup into a scratch server."""
     major = programs.client_major(backup.entry.details)
     extensions = backup.entry.details["versions"]["extensions"]
-    with start_for_extensions(major, PostgresqlConfig(), None, PlainReporter(), extensions) as scratch:
+    with start_for_extensions(major, PostgresqlConfig(**settings), None, PlainReporter(), extensions) as scratch:
         return restore_to_scratch(backup.origin.vault, backup.entry, scratch, backup.origin.task)

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import re
-import shutil
-import subprocess
 from dataclasses import replace
 from datetime import timedelta
 from html.parser import HTMLParser
@@ -27,6 +24,7 @@ from drkit.audit.rules.rule import SEVERITIES
 from drkit.audit.runbook_pages import load_pages_by_path, runbook_directory
 from drkit.cli.main import app
 from drkit.drill.resolved_scenario import PROBE_KINDS
+from tests.support import html_checks
 from tests.support.audit.cluster_changes import add_objects, config_map
 from tests.support.audit.reference_cluster import NOW, hardened, node, snapshot
 from tests.support.audit.rule_violations import CASES
@@ -209,37 +207,19 @@ def test_html_report_embeds_each_linked_runbook_once() -> None:
     assert "id=" not in audit_report.render_html(run_audit(hardened(), "docfast"), GUIDES).partition("</style>")[2]
 
 
-_BROWSERS = ("chromium", "chromium-browser", "google-chrome")
-_MEASURE = """<pre id="measured"></pre><script>
+_MEASURE = """
 const wide = document.documentElement.scrollWidth - window.innerWidth;
 const bars = [...document.querySelectorAll(".bar")].map(bar => [...bar.children].reduce(
   (sum, piece) => sum + piece.getBoundingClientRect().width, 0) - bar.getBoundingClientRect().width);
-document.getElementById("measured").textContent = JSON.stringify(
-  {wide, bars: bars.length, over: bars.filter(each => each > 1).length});
-</script></body>"""
+return {wide, bars: bars.length, over: bars.filter(each => each > 1).length};
+"""
 
 
-@pytest.mark.skipif(not any(map(shutil.which, _BROWSERS)), reason="no Chromium on this machine")
+@html_checks.browser_needed
 @pytest.mark.parametrize("width", [1280, 600])
 def test_html_report_fits_the_browser_window(tmp_path: Path, width: int) -> None:
     html = audit_report.render_html(run_audit(snapshot(), "docfast", overrides=TUNED), GUIDES)
-    file = tmp_path / "audit.html"
-    file.write_text(re.sub(r"<meta http-equiv[^>]*>", "", html).replace("</body>", _MEASURE), encoding="utf-8")
-    browser = next(filter(None, map(shutil.which, _BROWSERS)))
-    argv = [
-        browser,
-        "--headless",
-        "--disable-gpu",
-        f"--window-size={width},2000",
-        f"--user-data-dir={tmp_path}/profile",
-    ]
-    argv += ["--no-sandbox"] if os.geteuid() == 0 else []
-    dumped = subprocess.run(
-        [*argv, "--dump-dom", file.as_uri()], capture_output=True, text=True, timeout=120, check=True
-    ).stdout
-    match = re.search(r'<pre id="measured">(\{.*?\})</pre>', dumped)
-    assert match is not None, dumped[-2000:]
-    layout = json.loads(match[1])
+    layout = html_checks.evaluate_in_browser(html, _MEASURE, width, tmp_path)
     assert (layout["wide"] <= 0, layout["bars"] > 10, layout["over"]) == (True, True, 0)
 
 

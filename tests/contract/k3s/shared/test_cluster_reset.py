@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 SNAPSHOT = "/var/lib/rancher/snapshot"
 TOKEN_FILE = "/var/lib/rancher/k3s/server/token"

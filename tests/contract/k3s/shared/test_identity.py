@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 def test_token_contains_the_ca_hash_and_is_private(server: Node) -> None:

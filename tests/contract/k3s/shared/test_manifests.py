@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 def test_manifests_are_deployed_unless_skipped(server: Node) -> None:

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.k3s.machines import REAL
+from tests.support.stages import not_applicable
 
 if TYPE_CHECKING:
     from tests.support.k3s.nodes import Node
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
@@ -28,8 +29,9 @@ def test_nodes_have_roles_labels_taints_and_ranges(server: Node) -> None:
     assert addresses["InternalIP"] == server.address
 
 
-@pytest.mark.skipif(REAL, reason="applies only to the k3s stand-in")
 def test_stand_in_identifies_itself_in_version_and_log(server: Node) -> None:
+    if REAL:
+        not_applicable("the machines run the real k3s")
     version, log = server.ok("k3s", "--version"), server.log()
     assert "drkit's stand-in for k3s, not k3s itself" in version
     assert "drkit's stand-in for k3s" in log

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 # The first fixture builds Kubernetes if the cache is empty.
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("k3s")]
+pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 
 
 def test_pods_reach_each_other_by_name_across_nodes(server_with_pods: Node) -> None:

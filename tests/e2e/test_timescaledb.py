@@ -1,0 +1,93 @@
+"""TimescaleDB, in containers, because only Debian 13 has a package of it."""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.backup.verify_deep import ContentReport
+from drkit.common.progress import PlainReporter
+from drkit.lab.docker_engine import LABEL
+from drkit.lab.image_build import ensure_image
+from drkit.lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
+from drkit.lab.packages import install_postgresql
+from drkit.lab.ports import free_port
+from drkit.lab.postgres import LabPostgres
+from drkit.postgres import programs
+from tests.support.lab.docker_containers import labeled_container
+from tests.support.postgres.dump_routes import CaseServer, back_up, verify_deep
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from docker import DockerClient
+
+    from tests.support.lab.lab_commands import LabUser
+
+
+pytestmark = [pytest.mark.docker, pytest.mark.slow]
+
+_DOCKERFILE = b"""\
+ARG BASE
+FROM ${BASE}
+USER 0
+RUN apt-get update && apt-get install --yes --no-install-recommends postgresql-17-timescaledb
+USER 26
+"""
+_SERVER = """
+printenv PASSWORD >/tmp/password
+initdb --no-sync --locale=C.UTF-8 --auth=scram-sha-256 --pwfile=/tmp/password /tmp/data
+exec postgres -D /tmp/data -h 127.0.0.1 -k /tmp -c shared_preload_libraries=timescaledb \
+    -c timescaledb.license=apache -c timescaledb.telemetry_level=off
+"""
+
+
+@pytest.fixture
+def image(docker_engine: DockerClient) -> str:
+    base = ensure_image(docker_engine, read_recipe(POSTGRES), PlainReporter())
+    recipe = ImageRecipe("test-timescaledb", base, (ContextFile("Dockerfile", _DOCKERFILE),))
+    return ensure_image(docker_engine, recipe, PlainReporter())
+
+
+@pytest.fixture
+def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Put the clients of PostgreSQL 17 on the path, and no server, so that a container verifies the backup."""
+    (directory := tmp_path / "bin").mkdir()
+    for program in ("pg_dump", "pg_dumpall", "pg_restore", "psql"):
+        (directory / program).symlink_to(install_postgresql() / program)
+    monkeypatch.setenv("PATH", str(directory), prepend=":")
+    programs._find_installed.cache_clear()
+    yield directory
+    programs._find_installed.cache_clear()
+
+
+@pytest.fixture
+def server(image: str, clients: Path, lab_user: LabUser, tmp_path: Path) -> Iterator[CaseServer]:
+    postgres, labels = (
+        LabPostgres(17, clients, free_port(), secrets.token_hex()),
+        {LABEL: f"{lab_user.prefix}-timescale"},
+    )
+    container = labeled_container(image, labels, command=["sh", "-ec", _SERVER], network_mode="host")
+    with container.with_envs(PGPORT=str(postgres.port), PASSWORD=postgres.password):
+        until(lambda: b"ready to accept connections" in container.get_logs()[1], every=0.2)
+        yield CaseServer(postgres, tmp_path)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp_path: Path, exists: bool) -> None:
+    server.create("create extension timescaledb")
+    server.sql("""create table device (id int primary key); insert into device values (1);
+        create table reading (at timestamptz not null, device int references device, unique (at, device));
+        select create_hypertable('reading', 'at');
+        insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g""")
+    backup = back_up(server.access(), tmp_path)
+    (server.create if exists else server.clear)()
+    assert backup.restore(server.access()).refused == []
+    server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
+    assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
+    assert server.sql("table pg_db_role_setting") == []
+    assert verify_deep(backup, scratch_image=image) == ContentReport()

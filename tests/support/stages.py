@@ -1,0 +1,104 @@
+"""A pytest plugin that selects a stage, continues an interrupted run, and turns skips into failures.
+
+Each test is in exactly one stage, which its closest marker names: ``slow``, ``hours``, or without either ``quick``.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+import pytest
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+
+STAGES = ("quick", "slow", "hours")
+_NOT_APPLICABLE = "not applicable: "
+
+
+def stage_of(item: pytest.Item) -> str:
+    return next((marker.name for marker in item.iter_markers() if marker.name in STAGES), "quick")
+
+
+def not_applicable(reason: str) -> NoReturn:
+    """Skip a test whose subject does not exist in the version under test. ``--no-skips`` allows only this."""
+    pytest.skip(_NOT_APPLICABLE + reason)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stage", choices=STAGES, help="run only the tests of this stage")
+    parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
+    parser.addoption("--passed", type=Path, metavar="FILE", help="record passed tests, and omit those already recorded")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.passed:
+        config.pluginmanager.register(PassedTests(config.option.passed))
+    if config.option.no_skips:
+        config.pluginmanager.register(NoSkips())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.option.stage:
+        _select(config, items, [item for item in items if stage_of(item) == config.option.stage])
+
+
+def _select(config: pytest.Config, items: list[pytest.Item], selected: list[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+    items[:] = selected
+
+
+class NoSkips:
+    """Fails skipped tests and skipped files."""
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        self._fail_if_skipped(report)
+        return report
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_make_collect_report(self) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+        report = yield
+        self._fail_if_skipped(report)
+        return report
+
+    def _fail_if_skipped(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+        if report.skipped and _NOT_APPLICABLE not in report.longreprtext:
+            report.outcome, report.longrepr = "failed", f"a skipped test has not run: {report.longreprtext}"
+
+
+class PassedTests:
+    """A file with one line for each test that has passed, including its teardown."""
+
+    def __init__(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        self._path = path
+        self._earlier = set(path.read_text(encoding="utf-8").splitlines())
+        self._not_passed: set[str] = set()
+
+    def pytest_report_header(self) -> str:
+        return f"{len(self._earlier)} tests have already passed: {self._path}"
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        remaining = {item for item in items if item.nodeid not in self._earlier}
+        from_the_start = {item.path for item in remaining if item.get_closest_marker("ordered")}
+        _select(config, items, [item for item in items if item in remaining or item.path in from_the_start])
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        if not report.passed:
+            self._not_passed.add(report.nodeid)
+        if report.when == "teardown" and report.nodeid not in self._not_passed:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(f"{report.nodeid}\n")
+        return report
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self._earlier and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK
