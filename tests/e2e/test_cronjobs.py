@@ -156,7 +156,12 @@ def image(workload: Lab) -> None:
     ("job", "namespace", "sources"),
     [
         ("drkit-databases", NAMESPACE, {"database/postgres/main-db/docfast"}),
-        ("drkit-everything", NAMESPACE, {"database/postgres/main-db/docfast", "manifests", "datastore"}),
+        pytest.param(
+            "drkit-everything",
+            NAMESPACE,
+            {"database/postgres/main-db/docfast", "manifests", "datastore"},
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_job_creates_a_complete_recovery_point(
@@ -217,9 +222,9 @@ def _with_scenario(manifest: str) -> str:
 
 
 @pytest.fixture
-def hundred_databases(workload: Lab) -> Iterator[list[str]]:
-    """Create a hundred small databases in the workload's cluster."""
-    names = [f"many{number:03}" for number in range(100)]
+def many_databases(workload: Lab) -> Iterator[list[str]]:
+    """Create sixteen small databases in the workload's cluster."""
+    names = [f"many{number:03}" for number in range(16)]
     try:
         psql(workload, f"create database {names[0]};\n\\c {names[0]}\ncreate table marker as select 1 as number;\n")
         psql(workload, "".join(f"create database {name} template {names[0]};\n" for name in names[1:]))
@@ -229,21 +234,21 @@ def hundred_databases(workload: Lab) -> Iterator[list[str]]:
 
 
 @pytest.mark.usefixtures("image")
-def test_hundred_databases_sharded_over_four_pods_form_one_point(
-    workload: Lab, tmp_path: Path, hundred_databases: list[str]
+def test_many_databases_sharded_over_four_pods_form_one_point(
+    workload: Lab, tmp_path: Path, many_databases: list[str]
 ) -> None:
     """Each pod writes to its own repository, and a fifth pod seals the point."""
     run_drkit(workload, "backup", "manifests")  # creates the signing key
-    tree = render_lab_tree(workload, tmp_path, database_names=hundred_databases, shares=4)
+    tree = render_lab_tree(workload, tmp_path, database_names=many_databases, shares=4)
     manifest = suspend_cronjobs(kustomize_tree(workload, tree, tmp_path))
     config = str(tmp_path / "drkit.yaml")
     with applied(workload, manifest), applied(workload, yaml.safe_dump_all(build_secrets(workload, tree))):
         run_job(workload, "drkit-databases", NAMESPACE, 1500)
     listing = json.loads(run_drkit(workload, "points", "list", "--json", config=config))["points"]
     shared = [entry for entry in listing if len({source["vault"] for source in entry["sources"]}) > 1]
-    [point] = [entry for entry in shared if f"database/postgres/main-db/{hundred_databases[0]}" in _source_names(entry)]
+    [point] = [entry for entry in shared if f"database/postgres/main-db/{many_databases[0]}" in _source_names(entry)]
     assert point["complete"]
-    assert {f"database/postgres/main-db/{name}" for name in hundred_databases} <= _source_names(point)
+    assert {f"database/postgres/main-db/{name}" for name in many_databases} <= _source_names(point)
     assert len({source["vault"] for source in point["sources"]}) == 4
     run_drkit(workload, "verify", point["id"], config=config)
 

@@ -74,6 +74,21 @@ def test_killed_primary_is_replaced_without_losing_writes(runner: DrillRunner) -
     }
 
 
+@pytest.mark.slow
+@pytest.mark.real
+def test_worker_with_the_primary_loses_power(runner: DrillRunner) -> None:
+    before = cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"]
+    status, verdict = runner.run("worker-with-primary-down")
+    assert status in {PASSED, EXCEEDED}, verdict["reasons"]
+    assert {"promoted", "rescheduled"} <= {event["kind"] for event in verdict["recoveries"]}
+    assert cluster_status(runner.lab, "main-db", "postgres")["currentPrimary"] != before
+    assert any(entry["longest"] > 1 for entry in verdict["series"]), "a power cut is an outage"
+    (ledger,) = verdict["ledgers"]
+    assert ledger["acknowledged"] > 0
+    assert not ledger["lost"]
+    assert not ledger["two_primaries"]
+
+
 @pytest.fixture
 def slow_to_start(runner: DrillRunner) -> Iterator[None]:
     """Delay the readiness of the single-replica application by three seconds."""

@@ -1,10 +1,12 @@
-"""Every scenario that ships, on the sample workload in the lab (``make drills``)."""
+"""Every scenario that ships, on the sample workload in the lab, with shorter faults."""
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import pytest
+from ruamel.yaml import YAML
 
 from drkit.drill.scenario_files import bundled_dir
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner, Lab
@@ -26,8 +28,21 @@ THREE_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"
 MAX_ATTEMPTS = 3
 """A drill is invalid if the probes are starved of CPU."""
 
+RUN_UNCHANGED_ELSEWHERE = {"primary-pod-killed", "worker-with-primary-down", "worker-down"}
+"""By ``test_drills.py``, and the last one by ``test_guides.py``."""
+SHORT_FAULT = "10s"
+LONGER_FAULTS = {
+    "backup-while-failing-over": "30s",
+    "node-isolated": "45s",
+    "node-isolated-from-api": "75s",
+    "rolling-drain": "30s",
+    "two-failovers-in-a-row": "30s",
+}
+"""These scenarios expect a promotion or an eviction, which takes time."""
+
 SCENARIOS = sorted(
-    (path.stem for path in bundled_dir().glob("*.yaml")), key=lambda name: (name in THREE_SERVER_SCENARIOS, name)
+    {path.stem for path in bundled_dir().glob("*.yaml")} - RUN_UNCHANGED_ELSEWHERE,
+    key=lambda name: (name in THREE_SERVER_SCENARIOS, name),
 )
 """Sorted by topology, so that each lab is started once."""
 
@@ -49,12 +64,25 @@ def make_lab(lab_user: LabUser) -> Iterator[Callable[[Sequence[str]], Lab]]:
     lab_user.run("down", name=name)
 
 
+def shortened(name: str) -> str:
+    """Return a scenario with its own faults, targets and probes, but without the minutes of observation."""
+    scenario = YAML(typ="safe").load(bundled_dir() / f"{name}.yaml")
+    for fault in scenario["faults"]:
+        fault["lasts"] = LONGER_FAULTS.get(name, SHORT_FAULT)
+        if fault["on"].get("which") == "each":
+            fault["after"] = SHORT_FAULT
+        for option in ("delay", "jitter"):  # they need netem in the host's kernel
+            fault.get("options", {}).pop(option, None)
+    return json.dumps(scenario | {"steady": {"for": "3s"}})
+
+
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
     make_lab: Callable[[Sequence[str]], Lab], lab_user: LabUser, scenario: str
 ) -> None:
     lab = make_lab(THREE_SERVERS if scenario in THREE_SERVER_SCENARIOS else REFERENCE)
     driller = DrillRunner(lab, lab_user)
+    driller.write_scenario(scenario, shortened(scenario))
 
     def run_until_valid(retries: int) -> CommandResult:
         driller.wait_until_healthy()
@@ -62,7 +90,5 @@ def test_shipped_scenario_reaches_a_verdict_and_the_cluster_recovers(
         return run_until_valid(retries - 1) if result.status == INVALID and retries else result
 
     result = run_until_valid(MAX_ATTEMPTS - 1)
-    if "modprobe sch_netem" in " ".join(f"{result.out} {result.err}".split()):
-        pytest.skip("containers share the host's kernel, which has no netem")
     assert result.status in {PASSED, EXCEEDED}, f"{result.out}\n{result.err}"
     driller.wait_until_healthy()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import secrets
 import subprocess
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +26,6 @@ from tests.support.lab.cronjobs import (
     import_image,
     job_outcome,
     kustomize_tree,
-    patch_cronjob,
     psql,
     render_lab_tree,
     run_drkit,
@@ -79,20 +79,11 @@ class BackupCronJob:
         return self.start_job()
 
     def start_job(self) -> str:
-        """Let the CronJob controller create another Job and return its name."""
-        before = {job["metadata"]["name"] for job in list_objects(self.lab, "jobs", NAMESPACE)}
-        patch_cronjob(self.lab, JOB, NAMESPACE, schedule="* * * * *", suspend=False)
-        new_jobs: list[str] = []
-
-        def has_new_job() -> bool:
-            new_jobs[:] = [
-                name for job in list_objects(self.lab, "jobs", NAMESPACE) if (name := _name_if_owned(job)) not in before
-            ]
-            return bool([name for name in new_jobs if name])
-
-        until(has_new_job, _TIMEOUT_SECONDS, 1)
-        patch_cronjob(self.lab, JOB, NAMESPACE, suspend=True)
-        return next(name for name in new_jobs if name)
+        """Create a Job from the CronJob, without waiting for its schedule, and return its name."""
+        name = f"{JOB}-{secrets.token_hex(4)}"
+        result = kubectl(self.lab, "create", "job", f"--from=cronjob/{JOB}", name, "-n", NAMESPACE)
+        assert result.status == 0, result.err
+        return name
 
     def pod(self, job: str) -> dict[str, Any]:
         """Return the Job's newest pod that is not being deleted."""
@@ -117,12 +108,6 @@ class BackupCronJob:
     def assert_completes(self, job: str, seconds: float = _TIMEOUT_SECONDS) -> None:
         until(lambda: job_outcome(self.lab, job, NAMESPACE), seconds, 1)
         assert job_outcome(self.lab, job, NAMESPACE) == "Complete", self.logs(job)
-
-
-def _name_if_owned(job: dict[str, Any]) -> str:
-    owners = job["metadata"].get("ownerReferences") or []
-    owned = any((owner["kind"], owner["name"]) == ("CronJob", JOB) for owner in owners)
-    return str(job["metadata"]["name"]) if owned else ""
 
 
 @pytest.fixture(scope="module")
@@ -271,9 +256,7 @@ def test_second_job_waits_for_the_lock_of_a_running_pod(jobs: BackupCronJob) -> 
     with expect_new_points(jobs, 2):
         job = jobs.start_with_new_data()
         with jobs.box.paused_mid_write():
-            second = f"{JOB}-second"
-            result = kubectl(jobs.lab, "create", "job", f"--from=cronjob/{JOB}", second, "-n", NAMESPACE)
-            assert result.status == 0, result.err
+            second = jobs.start_job()
             until(lambda: "waiting for vault databases, which is in use by" in jobs.logs(second), _TIMEOUT_SECONDS, 1)
         jobs.assert_completes(job)
         jobs.assert_completes(second)

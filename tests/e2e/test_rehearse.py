@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
     Record = Callable[[str, object], None]
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.slow)])
 def test_rehearsal_restores_the_application_and_reports_every_step(
     lab_user: LabUser, docker_engine: DockerClient, mode: str, record_testsuite_property: Record
 ) -> None:
@@ -44,6 +44,7 @@ def test_rehearsal_restores_the_application_and_reports_every_step(
     record_testsuite_property(f"seconds of a restore in mode {mode}", report["rto_seconds"])
 
 
+@pytest.mark.slow
 def test_database_lost_to_the_minute(lab_user: LabUser) -> None:
     name = f"{lab_user.prefix}-minute"
     try:

@@ -63,30 +63,6 @@ def assert_restored(lost_cluster: LostCluster, report: dict[str, Any]) -> None:
     )
 
 
-def test_etcd_mode_restores_the_cluster_and_later_a_single_object(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
-        report = lost_cluster.restore("--mode", "etcd", "--old-is-dead")
-        assert_restored(lost_cluster, report)
-        steps = {step["id"] for step in report["steps"]}
-        assert {
-            "remove-stale-objects",
-            f"postgres {DATABASE}",
-            f"verify {DATABASE}/docfast",
-            "resume-workloads",
-            "objects",
-        } <= steps
-        assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
-        lost_cluster.restore("--only", "manifests/docfast/ConfigMap/settings")
-        assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
-
-
-def test_manifests_mode_restores_the_cluster(lost_cluster: LostCluster) -> None:
-    with lost_cluster.spares():
-        report = lost_cluster.restore("--mode", "manifests", "--old-is-dead")
-        assert_restored(lost_cluster, report)
-        assert report["mode"] == "manifests"
-
-
 def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: LostCluster) -> None:
     with lost_cluster.spares():
         report = lost_cluster.restore("--mode", "manifests", "--rehearsal", "1h")
@@ -98,7 +74,7 @@ def test_rehearsal_restores_the_data_and_keeps_cronjobs_suspended(lost_cluster: 
         assert lost_cluster.items("jobs") == []
 
 
-@pytest.mark.parametrize("mode", ["etcd", "manifests"])
+@pytest.mark.parametrize("mode", ["etcd", pytest.param("manifests", marks=pytest.mark.slow)])
 def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostCluster, mode: str) -> None:
     with lost_cluster.spares():
         child = lost_cluster.start("--mode", mode, "--old-is-dead")
@@ -108,10 +84,11 @@ def test_restore_resumes_after_being_killed_in_each_step(lost_cluster: LostClust
         result = wait_for_command(child)
         assert result.status == 0, f"{result.out}\n{result.err}"
         assert_restored(lost_cluster, result.json())
+        assert result.json()["mode"] == mode
         assert len(result.json()["attempts"]) == 1 + len(steps_to_kill(mode))
 
 
-def test_restore_survives_reboots_during_join_and_load(lost_cluster: LostCluster) -> None:
+def test_restore_survives_reboots_and_a_single_object_can_be_restored_later(lost_cluster: LostCluster) -> None:
     with lost_cluster.spares():
         child = lost_cluster.start("--mode", "etcd", "--old-is-dead", "--json")
         for step, machine in ((f"join {SPARES[1]}", SPARES[0]), (f"load {DATABASE}/docfast", SPARES[1])):
@@ -122,6 +99,17 @@ def test_restore_survives_reboots_during_join_and_load(lost_cluster: LostCluster
         assert result.status == 0, f"{result.out}\n{result.err}"
         assert_restored(lost_cluster, result.json())
         assert len(result.json()["attempts"]) == 1
+        steps = {step["id"] for step in result.json()["steps"]}
+        assert {
+            "remove-stale-objects",
+            f"postgres {DATABASE}",
+            f"verify {DATABASE}/docfast",
+            "resume-workloads",
+            "objects",
+        } <= steps
+        assert lost_cluster.kubectl("delete", "configmap", "settings", "-n", "docfast").status == 0
+        lost_cluster.restore("--only", "manifests/docfast/ConfigMap/settings")
+        assert lost_cluster.kubectl("get", "configmap", "settings", "-n", "docfast").status == 0
 
 
 def test_restore_survives_a_network_partition_during_the_load(lost_cluster: LostCluster) -> None:

@@ -252,13 +252,9 @@ def test_cluster_is_restored_with_a_fresh_identity(runbook_lab: RunbookLab) -> N
     runbook_lab.run_block(runbook_lab.blocks("start-again")[0])
 
 
-def test_cluster_is_restored_on_existing_hosts(runbook_lab: RunbookLab) -> None:
-    with runbook_lab.spare_target() as addresses:
-        run_runbook(runbook_lab, "existing-servers")
-        until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)
-
-
-def test_cluster_is_restored_through_a_jump_host(runbook_lab: RunbookLab) -> None:
+def test_cluster_is_restored_on_existing_hosts_behind_a_jump_host(runbook_lab: RunbookLab) -> None:
+    """The two runbooks differ only in their configuration, so one restore tests the commands of both."""
+    assert runbook_lab.blocks("existing-servers") == runbook_lab.blocks("private-cluster")
     with runbook_lab.spare_target(jump_host="bastion") as addresses:
         run_runbook(runbook_lab, "private-cluster")
         until(lambda: runbook_lab.serves_all_documents(addresses[SPARES[1]]), 120, 1)

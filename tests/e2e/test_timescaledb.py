@@ -60,6 +60,7 @@ def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     for program in ("pg_dump", "pg_dumpall", "pg_restore", "psql"):
         (directory / program).symlink_to(install_postgresql() / program)
     monkeypatch.setenv("PATH", str(directory), prepend=":")
+    monkeypatch.setattr(programs, "_BIN_DIR_PATTERNS", ())
     programs._find_installed.cache_clear()
     yield directory
     programs._find_installed.cache_clear()

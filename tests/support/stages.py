@@ -1,6 +1,8 @@
 """A pytest plugin that selects a stage, continues an interrupted run, and turns skips into failures.
 
 Each test is in exactly one stage, which its closest marker names: ``slow``, ``hours``, or without either ``quick``.
+
+PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before it registers it.
 """
 
 from __future__ import annotations

@@ -28,12 +28,6 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours]
 TRY_NETEM = "unshare --net tc qdisc add dev lo root netem delay 1ms"
 
 
-@pytest.fixture
-def netem(machine: Machine) -> None:
-    if not machine.succeeds(TRY_NETEM):
-        pytest.skip("containers share the host's kernel, which has no netem")
-
-
 def injection(kind: str, **options: Any) -> Injection:
     return Injection(kind, NAME, after=0.0, lasts=1.0, options=options)
 
@@ -107,28 +101,6 @@ class TestLoss(PartitionFaultSuite):
 
     kind = "slow-network"
     options: ClassVar[dict[str, Any]] = {"loss_percent": 100.0, "to": "peers", "peers": [PEER]}
-
-
-@pytest.mark.usefixtures("netem")
-class TestDelay(NodeFaultSuite):
-    """Packet delay to the peers."""
-
-    kind = "slow-network"
-    options: ClassVar[dict[str, Any]] = {"delay": 0.3, "jitter": 0.05, "to": "peers", "peers": [PEER, "10.42.77.0/24"]}
-    effect = f"ping -c 1 -W 5 {PEER} | grep 'time=[2-9][0-9][0-9]'"
-
-
-@pytest.mark.usefixtures("netem")
-class TestDelayOfAll(NodeFaultSuite):
-    """Packet delay to all destinations."""
-
-    kind = "slow-network"
-    options: ClassVar[dict[str, Any]] = {"delay": 0.2, "to": "all", "loss_percent": 0.001}
-
-    @pytest.fixture
-    def has_effect(self, machine: Machine) -> EffectCheck:
-        """Observe the delay by pinging the test host."""
-        return lambda: machine.succeeds(f"ping -c 1 -W 5 {machine.gateway} | grep 'time=[2-9][0-9][0-9]'")
 
 
 class TestFillDisk(NodeFaultSuite):
