@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
-from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, VerificationFailed, WrongKey
+from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, WrongKey
 from drkit.common.state import workspace
 from drkit.common.streams import MemoryStream
 from drkit.points import accepted_losses, archive_names, catalog, signing
@@ -66,7 +66,7 @@ def accept_vault_rollback(
         workspace(state.state_dir()) as directory,
     ):
         view = vault.with_state_in(directory)
-        repository_id = _require_same_repository(view)
+        repository_id = view.info().repository_id
         remaining = archive_names.sealed_point_ids(cluster, (archive.name for archive in view.archives()))
         recorded = read_recorded_archives(vault, cluster)
         lost = sorted(archive_names.sealed_point_ids(cluster, recorded.archives) - remaining)
@@ -88,16 +88,6 @@ def accept_vault_rollback(
             local_state.adopt_state(vault.paths, view.paths, repository_id)
             _update_recorded_archives(vault, record, signed)
     return RollbackOutcome(vault=vault.name, newest=max(remaining, default=None), lost=lost)
-
-
-def _require_same_repository(vault: BorgVault) -> str:
-    repository_id, known_ids = vault.info().repository_id, local_state.known_repositories(vault.identity)
-    if known_ids and repository_id not in known_ids:
-        raise VerificationFailed(
-            f"vault {vault.name} holds another repository ({repository_id}), not an older state of its own",
-            f"restore the right directory to {vault.repository.url}",
-        )
-    return repository_id
 
 
 def _cutoff(now: datetime, lost: Collection[str]) -> str:

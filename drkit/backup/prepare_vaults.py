@@ -18,6 +18,7 @@ from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import DrkitError, NoRepository
 from drkit.points import archive_names, signing
+from drkit.vault.local_state import missing_repository_error
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -52,20 +53,20 @@ def remove_run_marker(vault: Vault, point: str) -> None:
     (_marker_directory(vault) / point).unlink(missing_ok=True)
 
 
-def last_sealed_path(vault: Vault) -> Path:
+def _last_sealed_path(vault: Vault) -> Path:
     """Return the state file with the time of each cluster's last point sealed by this machine."""
     return state.state_dir() / "vaults" / f"{vault.identity}.json"
 
 
 def write_last_sealed(vault: Vault, cluster: str, created: datetime) -> None:
     """Record the time of a point that this machine has sealed."""
-    path = last_sealed_path(vault)
+    path = _last_sealed_path(vault)
     state.write_durably(path, json.dumps({**state.read_strings(path), cluster: format_timestamp(created)}))
 
 
 def read_last_sealed(vault: Vault, cluster: str) -> datetime | None:
     """Return the time of the last point that this machine sealed in the vault, if any."""
-    recorded = state.read_strings(last_sealed_path(vault)).get(cluster)
+    recorded = state.read_strings(_last_sealed_path(vault)).get(cluster)
     return parse_timestamp(recorded) if recorded else None
 
 
@@ -86,7 +87,10 @@ def _source_names_path(vault: Vault) -> Path:
 
 
 def forget_vault(identity: str) -> None:
-    """Delete the local state of a deliberately removed vault, so that its address can be reused."""
+    """Delete the records of a deliberately removed vault, so that its address can be reused.
+
+    Borg's replay check and encryption counter stay, in case the same repository returns.
+    """
     for path in (state.state_dir() / "vaults").glob(f"{identity}.*"):
         path.unlink(missing_ok=True)
     shutil.rmtree(state.state_dir() / "runs" / identity, ignore_errors=True)
@@ -175,14 +179,6 @@ def prepare_all_vaults(
     if not ready:
         raise next(iter(failed.values()))
     return ready, failed
-
-
-def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
-    """Return the error for a repository that disappeared after this machine sealed points in it."""
-    return NoRepository(
-        f"vault {vault.name}: the repository no longer exists\n{error.message}",
-        f"mount or restore it; to create a new one instead, remove {last_sealed_path(vault)}",
-    )
 
 
 def _prepare_vault(

@@ -27,7 +27,7 @@ from drkit.points.missing_archives import (
 )
 from drkit.points.wal_archive import WalArchive
 from drkit.providers.hetzner import storage_box
-from drkit.vault.local_state import acquire_vault_lock
+from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.vault import VaultListing
 
 if TYPE_CHECKING:
@@ -240,7 +240,7 @@ class PruneRun:
                 prepare_vaults.read_last_sealed(vault, self._cluster)
                 or read_recorded_archives(vault, self._cluster).archives
             ):
-                raise prepare_vaults.missing_repository_error(vault, error)
+                raise missing_repository_error(vault, error)
             listings.append(VaultListing(name, (), {}))
         return listings
 

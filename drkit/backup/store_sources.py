@@ -21,7 +21,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
-from drkit.backup.prepare_vaults import missing_repository_error
 from drkit.common import process
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import (
@@ -37,6 +36,7 @@ from drkit.common.text_format import first_lines, join_truncated
 from drkit.points import archive_names
 from drkit.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 from drkit.points.missing_archives import read_recorded_archives
+from drkit.vault.local_state import missing_repository_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

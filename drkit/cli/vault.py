@@ -9,12 +9,14 @@ import typer
 
 from drkit.cli.common import (
     ConfigOption,
+    ConfirmOption,
     JsonOption,
     exit_codes_help,
     handle_errors,
     print_line,
     print_table,
     reporter,
+    require_cluster_name,
     set_up,
     show_json,
 )
@@ -76,12 +78,13 @@ def add_to(app: typer.Typer) -> None:
     """Register ``drkit vault``."""
     epilog = exit_codes_help(3, 10, 11, 12, 13)
     group = typer.Typer(
-        help="Accept a vault that was restored from a snapshot.",
+        help="Accept a vault that was restored or recreated.",
         rich_markup_mode=None,
         epilog=epilog,
         no_args_is_help=True,
     )
     group.command("accept-rollback", epilog=epilog)(accept_rollback)
+    group.command("forget", epilog=exit_codes_help(11))(forget)
     app.add_typer(group, name="vault")
 
 
@@ -122,3 +125,30 @@ def accept_rollback(
         print_line("this machine sees no rollback; if you restored a vault, name it: drkit vault accept-rollback VAULT")
     elif not plan:
         print_line("next: drkit verify, then drkit backup")
+
+
+@handle_errors
+def forget(
+    name: Annotated[str, typer.Argument(metavar="VAULT", autocompletion=complete_vaults, help="The vault's name.")],
+    confirm: ConfirmOption = "",
+    config_file: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Accept that you deleted or recreated a vault.
+
+    This machine forgets which repository and which recovery points were at the vault's address. Nothing in the vault
+    is changed. Run this on every machine that has used the vault.
+    """
+    from drkit.backup.prepare_vaults import forget_vault
+    from drkit.vault.local_state import acquire_vault_lock
+
+    setup = set_up(config_file)
+    vault = setup.vault(name)
+    consequence = f"this machine will no longer notice that vault {name} was replaced or has lost recovery points"
+    require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
+    with reporter() as progress, acquire_vault_lock(vault, "drkit vault forget", vault.repository.lock_wait, progress):
+        forget_vault(vault.identity)
+    if as_json:
+        show_json({"forgotten": name})
+    else:
+        print_line(f"vault {name}: forgotten; next: drkit backup, then drkit keys export")

@@ -339,16 +339,34 @@ def missing_point_warnings(
 
 
 def require_point(catalog: Catalog, expected: str) -> None:
-    """Check that a vault lists the point. A newer one is not enough: it may come from another vault.
+    """Check that each of its vaults has the point. A newer one is not enough: it may come from another vault.
 
     Raises:
         UsageError: ``expected`` is not the id of a point.
-        NoSuchPoint: no vault lists it.
+        NoSuchPoint: a vault may be older than the point.
     """
     if archive_names.point_time(expected) is None:
         raise UsageError(f"--expect-point {expected}: expected an id such as 20260301T030000Z-1a2b3c")
-    if not any(point.id.startswith(expected) for point in catalog.points):
+    hint = "a vault may have been rolled back: drkit runbook vault-rolled-back; to restore anyway, omit the option"
+    matches = [point for point in catalog.points if point.id.startswith(expected)]
+    if not matches:
         raise NoSuchPoint(
-            f"the expected recovery point {expected} was not found; the newest one is {catalog.find('latest').id}",
-            "a vault may have been rolled back: drkit runbook vault-rolled-back; to restore anyway, omit the option",
+            f"the expected recovery point {expected} was not found; the newest one is {catalog.find('latest').id}", hint
         )
+    for point in matches:
+        if vaults := _vaults_without(point, catalog):
+            raise NoSuchPoint(
+                f"the expected recovery point {point.id} was not found in vault {', '.join(sorted(vaults))}",
+                f"{hint}; to use only a second copy, add --from-vault",
+            )
+
+
+def _vaults_without(point: Point, catalog: Catalog) -> set[str]:
+    """Return the vaults because of which a restore could take something older in place of a source of the point."""
+    copies = {(source.name, source.vault) for source in point.summary.stored_sources} - point.excluded
+    unreachable = {(name, vault) for name, vault in copies if vault in point.unreachable_vaults}
+    # A vault that was rolled back looks pruned if other vaults have newer points.
+    pruned = point.pruned_vaults & {vault for later in catalog.points if later.id > point.id for vault in later.vaults}
+    found = {name for name, _ in copies - unreachable - point.missing_archives}
+    missing_from = {vault for _, vault in copies & point.missing_archives} - pruned
+    return missing_from | {vault for name, vault in unreachable if name not in found}

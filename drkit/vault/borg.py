@@ -19,11 +19,11 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
 from drkit.common.streams import new_memory_file
-from drkit.vault import borg_command, gate
+from drkit.vault import borg_command, gate, guard
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
 from drkit.vault.borg_extract import Extraction
-from drkit.vault.local_state import borg_cache_dir, clear_stale_locks
+from drkit.vault.local_state import borg_cache_dir, clear_stale_locks, missing_repository_error, repository_id_file
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
 from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive, StoredFiles
 
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _Writer = TypeVar("_Writer", bound=ArchiveProcess)
 
+BORG = (sys.executable, "-P", guard.__file__, "borg")
 _SHORT_SECONDS = 600.0
 """The timeout for calls that transfer little, but may have to rebuild Borg's cache first."""
 _LONG_SECONDS = 24 * 3600.0
@@ -109,9 +110,11 @@ class BorgVault:
         self.repository = repository
         self.identity = borg_command.vault_identity(repository.url)
         self._passphrase = passphrase
-        self._borg = find_borg()
         self.paths = borg_command.BorgPaths(
-            state.state_dir() / "borg", borg_cache_dir(self.identity), repository.key_file
+            state.state_dir() / "borg",
+            borg_cache_dir(self.identity),
+            repository_id_file(self.identity),
+            repository.key_file,
         )
         self._ssh = Multiplexer(repository.url, repository.ssh) if repository.url.startswith("ssh://") else None
         self._creations: dict[str, ArchiveCreation] = {}
@@ -122,8 +125,13 @@ class BorgVault:
     def _label(self) -> str:
         return f"vault {self.name} ({self.repository.url})"
 
+    @property
+    def is_recorded(self) -> bool:
+        """Whether this machine has opened a repository at the vault's address, and so accepts no other."""
+        return self.paths.id_file.exists()
+
     def with_state_in(self, directory: Path) -> BorgVault:
-        """Return a view with empty local state. Read ``drkit.vault.local_state`` before writing through it."""
+        """Return a view without Borg's state. Read ``drkit.vault.local_state`` before writing through it."""
         view = copy.copy(self)
         view.paths = replace(self.paths, cache=directory / "cache", temporary_security=directory / "security")
         return view
@@ -145,6 +153,12 @@ class BorgVault:
 
     def create(self) -> bool:
         """Create the repository if needed. A local one reserves space (Borg, "additional_free_space")."""
+        if self.is_recorded:
+            try:
+                self.info()
+            except errors.NoRepository as error:
+                raise missing_repository_error(self, error) from error
+            return False
         require_creatable(self.repository.url)
         try:
             self._call(borg_command.create_repository(self.repository, default_encryption()))
@@ -353,7 +367,7 @@ class BorgVault:
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         try:
             with self._environment(delay) as (env, secret):
-                borg = process.spawn([self._borg, *arguments], env=env, pass_fds=[secret], stdin=stdin)
+                borg = process.spawn([*BORG, *arguments], env=env, pass_fds=[secret], stdin=stdin)
         except BaseException:
             if delay is not None:
                 delay.close()
@@ -369,7 +383,7 @@ class BorgVault:
     def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
-            result = process.run([self._borg, *arguments], deadline=timeout, env=env, pass_fds=fds)
+            result = process.run([*BORG, *arguments], deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not borg_command.succeeded(result.status):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common import errors, host_keys
 from drkit.common.process import tail
+from drkit.vault import guard
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -192,10 +193,11 @@ def _archive(repository: Repository, name: str) -> str:
 
 @dataclass(frozen=True)
 class BorgPaths:
-    """Borg's local base directory, and the cache and optional key file of one repository."""
+    """Borg's local base directory, and the cache, recorded id and optional key file of one repository."""
 
     base: Path
     cache: Path
+    id_file: Path
     key_file: Path | None = None
     temporary_security: Path | None = None
 
@@ -213,6 +215,7 @@ def environment(inherited: Mapping[str, str], shell: str, paths: BorgPaths, pass
     return {
         **inherited,
         **({} if paths.key_file is None else {"BORG_KEY_FILE": str(paths.key_file)}),
+        guard.ID_FILE_VARIABLE: str(paths.id_file),
         "BORG_BASE_DIR": str(paths.base),
         "BORG_CACHE_DIR": str(paths.cache),
         "BORG_SECURITY_DIR": str(paths.security),
@@ -268,7 +271,19 @@ class _Rule:
 
 
 _RULES = (
-    # This rule is first because the server reports a full disk as a failed call with an arbitrary status.
+    _Rule(
+        errors.VerificationFailed,
+        "was replaced: it holds another repository than the one that this machine has used",
+        "restore the right directory; if you recreated the vault yourself: drkit vault forget {vault}",
+        frozenset({guard.OTHER_REPOSITORY_STATUS}),
+    ),
+    _Rule(
+        errors.VerificationFailed,
+        "has a repository id that was changed, which can hide a rollback",
+        "check who has access to the storage, then: drkit runbook vault-rolled-back",
+        frozenset({guard.FORGED_ID_STATUS}),
+    ),
+    # This rule precedes Borg's statuses because the server reports a full disk with an arbitrary status.
     _Rule(
         errors.VaultFull,
         "is full",
@@ -415,5 +430,6 @@ def translate_error(
         )
     for rule in _RULES:
         if rule.applies(status, log):
-            return rule.error(f"vault {vault} ({url}) {rule.message}\n{last_lines}".rstrip(), rule.hint)
+            message = f"vault {vault} ({url}) {rule.message}\n{last_lines}".rstrip()
+            return rule.error(message, rule.hint.format(vault=vault))
     return errors.DrkitError(f"vault {vault} ({url}): borg exited with status {status}\n{last_lines}")

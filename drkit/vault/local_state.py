@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from drkit.common import state
-from drkit.common.errors import VaultLocked
+from drkit.common.errors import NoRepository, VaultLocked
+from drkit.vault.guard import NONCES_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,23 +26,29 @@ if TYPE_CHECKING:
     from drkit.vault.vault import Vault
 
 
-_NONCES_PER_SECOND = 2**31
-"""More than Borg can use: it reserves 2**28 for each run and each 4 GiB. The 64 bits last until the year 2242."""
 _NONCE, _TIMESTAMP = "nonce", "manifest-timestamp"
 
 _HOST_ID = "BORG_HOST_ID"
 
 
-def known_repositories(identity: str) -> set[str]:
-    """Return the ids of the repositories that this machine has written to at a vault's address."""
-    return {path.parent.name for path in borg_cache_dir(identity).glob("*/config")}
+def repository_id_file(identity: str) -> Path:
+    """Return the file in which ``drkit.vault.guard`` records the id of the repository at a vault's address."""
+    return state.state_dir() / "vaults" / f"{identity}.repository"
+
+
+def missing_repository_error(vault: Vault, error: NoRepository) -> NoRepository:
+    """Return the error for a repository that disappeared after this machine used it."""
+    return NoRepository(
+        f"vault {vault.name}: the repository no longer exists\n{error.message}",
+        f"mount or restore it; to create a new one instead: drkit vault forget {vault.name}",
+    )
 
 
 def skip_used_nonces(permanent: BorgPaths, temporary: BorgPaths, repository_id: str, now: datetime) -> None:
     """Move both counters beyond every value that any machine can have used, earlier rollbacks included."""
     file = permanent.security / repository_id / _NONCE
-    unused = max(int(_read(file) or "0", 16), int(now.timestamp() * _NONCES_PER_SECOND))
-    state.write_durably(file, f"{unused + _NONCES_PER_SECOND:016x}")
+    unused = max(int(_read(file) or "0", 16), int(now.timestamp() * NONCES_PER_SECOND))
+    state.write_durably(file, f"{unused + NONCES_PER_SECOND:016x}")
     state.write_durably(temporary.security / repository_id / _NONCE, f"{unused:016x}")
 
 

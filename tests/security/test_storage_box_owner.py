@@ -233,7 +233,8 @@ def test_swapped_repository_is_detected(backups: TwoVaultBackups) -> None:
     """Another repository with the same passphrase and archive names is not taken for this vault."""
     backups.drop_offsite()
     backups.replace_repository(backups.site.path / "offsite")
-    assert not verdicts(backups.site, "latest", expect=13)[f"point {backups.newest['id']}"]
+    assert "another repository" in backups.site.run("verify", expect=13).err
+    assert not verdicts(backups.machine("blank"), "latest", expect=13)[f"point {backups.newest['id']}"]
     assert "another repository" in backups.site.run("vault", "accept-rollback", "databases", expect=13).err
 
 
@@ -289,3 +290,40 @@ def test_no_nonce_is_used_twice_after_a_rollback(backups: TwoVaultBackups) -> No
     backups.machine("laptop").run("vault", "accept-rollback", "databases")
     backups.machine("pod").run("backup")
     assert min(chunk.nonce for chunk in set(borg_segments.chunks(backups.repository)) - before) >= reserved
+
+
+def test_expected_point_must_be_in_every_vault(backups: TwoVaultBackups) -> None:
+    """The intact vault does not answer for the replayed one, but can be used alone."""
+    backups.replace_repository(backups.snapshot)
+    blank, expected = backups.machine("blank"), ("--expect-point", backups.newest["id"])
+    for action in (("--to", "spare"), ("--into", "files"), ("--to", "spare", "--from-vault", "databases")):
+        assert "not found in vault databases" in blank.run("restore", *action, *expected, expect=15).err
+    blank.run("restore", "--to", "spare", "--plan", "--from-vault", "offsite", *expected)
+
+
+def test_every_command_refuses_a_changed_id(backups: TwoVaultBackups) -> None:
+    """A replay under a new id is neither read nor written, and cannot be accepted."""
+    backups.drop_offsite()
+    backups.replace_repository(backups.snapshot)
+    borg_segments.set_repository_id(backups.repository, "ab" * 32)
+    before = borg_segments.read_files(backups.repository)
+    for command in ("backup", "points", "verify", "prune", "check", "restore --to spare", "vault accept-rollback"):
+        refused = backups.site.run(*command.split(), expect=13)
+        assert "another repository" in refused.out + refused.err
+    backups.site.run("vault", "forget", "databases", "--confirm", "shop")
+    assert "id that was changed" in backups.site.run("backup", expect=13).err
+    assert borg_segments.read_files(backups.repository) == before
+
+
+def test_recreated_vault_is_used_once_the_old_one_is_forgotten(backups: TwoVaultBackups) -> None:
+    """Forgetting needs the cluster's name, and does not let a replay of the old repository pass."""
+    backups.drop_offsite()
+    shutil.rmtree(backups.repository)
+    assert "drkit vault forget databases" in backups.site.run("check", expect=10).out
+    backups.site.run("vault", "forget", "databases", expect=2)
+    backups.site.run("vault", "forget", "databases", "--confirm", "shop")
+    backups.replace_repository(backups.snapshot)
+    assert "was rolled back" in backups.site.run("backup", expect=13).err
+    shutil.rmtree(backups.repository)
+    backups.site.run("backup")
+    backups.site.run("prune", "--plan")

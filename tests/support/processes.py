@@ -6,6 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from drkit.vault import guard
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -58,5 +60,7 @@ def find_descendant(pid: int, program: str) -> int | None:
 def find_descendants(pid: int, program: str) -> Iterator[int]:
     """Yield the descendants of ``pid`` that run ``program``."""
     for child in descendants(pid):
-        if any(Path(argument).name == program for argument in command_line(child)[:2]):
+        line = command_line(child)
+        names = line[3:4] if line[2:3] == [guard.__file__] else line[:2]
+        if any(Path(name).name == program for name in names):
             yield child

@@ -13,7 +13,7 @@ from drkit.common import host_keys, process
 from drkit.common.config.loader import read_config_text
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
 from drkit.points import signing
-from drkit.vault.borg import find_borg
+from drkit.vault.borg import BORG
 from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Check
 
 def _check_borg() -> str:
     """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
-    result = process.run([find_borg(), "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
+    result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
     if result.status != 0:
         raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", "reinstall borgbackup")
     return result.stdout.decode().strip()

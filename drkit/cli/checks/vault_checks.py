@@ -20,6 +20,7 @@ from drkit.common.errors import NoRepository, VaultUnreachable
 from drkit.points import archive_names
 from drkit.vault import borg_command
 from drkit.vault.borg import BorgVault, repository_from_config, require_creatable
+from drkit.vault.local_state import missing_repository_error
 from drkit.vault.ssh_multiplexer import SshConnections
 
 if TYPE_CHECKING:
@@ -121,7 +122,9 @@ def _check_vault(
     borg_vault.share_connection(connections)
     try:
         archives = borg_vault.archives()
-    except NoRepository:
+    except NoRepository as error:
+        if borg_vault.is_recorded:
+            raise missing_repository_error(borg_vault, error) from error
         require_creatable(vault.url)
         return f"{vault.url}: reachable; no repository yet, the first backup creates it"
     cluster = archive_names.slug(config.cluster.name)

@@ -6,6 +6,7 @@ id and encrypted data.
 
 from __future__ import annotations
 
+import re
 import struct
 import zlib
 from dataclasses import dataclass
@@ -68,3 +69,14 @@ def content_of(repository: Path, archive_id: str) -> Chunk:
     """Return the first object that a small archive added: each ``borg create`` starts a new segment."""
     file = header_of(repository, archive_id).file
     return next(chunk for chunk in chunks(repository) if chunk.file == file)
+
+
+def set_repository_id(repository: Path, repository_id: str) -> None:
+    """Change the id in the repository's plain-text configuration."""
+    config = repository / "config"
+    config.write_text(re.sub(r"(?m)^id = .*", f"id = {repository_id}", config.read_text()))
+
+
+def read_files(repository: Path) -> dict[Path, bytes]:
+    """Return the content of every file, including locks."""
+    return {path: path.read_bytes() for path in repository.rglob("*") if path.is_file()}

@@ -73,7 +73,7 @@ def test_archive_name_with_leading_dash_is_not_an_option() -> None:
 
 
 def test_passphrase_is_passed_only_by_file_descriptor(tmp_path: Path) -> None:
-    paths = borg_command.BorgPaths(tmp_path, tmp_path / "cache")
+    paths = borg_command.BorgPaths(tmp_path, tmp_path / "cache", tmp_path / "id")
     environment = borg_command.environment({"PATH": "/bin"}, borg_command.remote_shell(REPOSITORY.ssh), paths, 7)
     assert environment["BORG_PASSPHRASE_FD"] == "7"
     assert "BORG_PASSPHRASE" not in environment

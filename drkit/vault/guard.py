@@ -1,0 +1,111 @@
+"""Borg with a check of the repository's identity: ``python -P guard.py borg COMMAND …``. drkit runs no other Borg.
+
+Borg files its replay check and its encryption counter under the repository's id, a line of plain text that the storage
+can change. The encrypted key has the true id, but Borg does not compare the two. The storage can answer each
+connection differently, so the check must run inside the process that reads or writes:
+
+- The id must be the one that this machine recorded when it first opened the vault's address.
+- The id must be the one in the key. This needs no record, so it also holds on a blank machine and at a new address.
+
+Borg has no option for this, so the program wraps methods of Borg 1.4. If one is missing, every call fails.
+"""
+
+import gc
+import os
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, NoReturn
+
+ID_FILE_VARIABLE = "DRKIT_REPOSITORY_ID_FILE"
+OTHER_REPOSITORY_STATUS = 68
+FORGED_ID_STATUS = 69
+"""Borg 1.4 uses neither exit status."""
+NONCES_PER_SECOND = 2**31
+"""More than Borg can use: it reserves 2**28 for each run and each 4 GiB."""
+_MAX_CLOCK_NONCE = 2**63
+"""The year 2106. A wrong clock must not use up the 64 bits."""
+
+
+def _refuse(status: int, reason: str) -> NoReturn:
+    sys.stderr.write(f"{reason}\n")
+    sys.exit(status)
+
+
+def _require_recorded_id(found: str) -> None:
+    file = Path(os.environ[ID_FILE_VARIABLE])
+    if file.exists() and (recorded := file.read_text(encoding="ascii")) != found:
+        _refuse(OTHER_REPOSITORY_STATUS, f"expected the id {recorded}, found {found}")
+
+
+def _record_first_id(found: str) -> None:
+    file = Path(os.environ[ID_FILE_VARIABLE])
+    if file.exists():
+        return
+    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".", buffering=0) as temporary:
+        temporary.write(found.encode())
+        os.fsync(temporary.fileno())
+        with suppress(FileExistsError):  # of two first calls, only one may decide
+            os.link(temporary.name, file)
+
+
+def _check_when_opened(repository_class: Any) -> None:
+    """Check before anything is read. Some commands, such as ``compact``, never load the key."""
+    original = repository_class.__enter__
+
+    def enter(repository: Any) -> Any:
+        original(repository)
+        with ExitStack() as unlock:
+            unlock.callback(repository.close)
+            _require_recorded_id(repository.id_str)
+            unlock.pop_all()
+        return repository
+
+    repository_class.__enter__ = enter
+
+
+def _check_when_unlocked(security_class: Any) -> None:
+    """Extend the checks that Borg makes before it uses a key, and record only an id that has passed them all."""
+    original = security_class.assert_secure
+
+    def assert_secure(security: Any, manifest: Any, key: Any, **options: Any) -> None:
+        found = security.repository.id_str
+        if key.logically_encrypted and key.repository_id.hex() != found:  # Borg refuses the other keys
+            _refuse(FORGED_ID_STATUS, f"its key has the id {key.repository_id.hex()}, its config file has {found}")
+        original(security, manifest, key, **options)
+        _record_first_id(found)
+        _require_recorded_id(found)
+        _skip_past_nonces(key.nonce_manager)
+
+    security_class.assert_secure = assert_secure
+
+
+def _skip_past_nonces(nonces: Any) -> None:
+    """Let the counter follow the clock: after a replay, nothing else shows how far other machines have counted."""
+    by_clock = min(int(time.time() * NONCES_PER_SECOND), _MAX_CLOCK_NONCE)
+    nonces.manifest_nonce = max(nonces.manifest_nonce, by_clock)
+
+
+def main() -> None:
+    """Run Borg's command line with the checks."""
+    # Borg starts faster without the garbage collector, and without pytest, which it imports if it is installed.
+    sys.modules["pytest"] = None  # type: ignore[assignment]
+    gc.disable()
+    from borg import archiver, cache, remote, repository  # noqa: PLC0415 - drkit imports only the constants
+
+    gc.freeze()
+    gc.enable()
+    _check_when_opened(repository.Repository)
+    _check_when_opened(remote.RemoteRepository)
+    _check_when_unlocked(cache.SecurityManager)
+    del sys.argv[0]
+    with suppress(OSError):
+        Path("/proc/self/comm").write_bytes(b"borg")  # the name in ps and top
+    archiver.main()
+
+
+if __name__ == "__main__":
+    main()
