@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.audit.rules.rule import SEVERITIES, shell_command
 from drkit.common.html import html_start, render_markdown
-from drkit.common.text_format import escape_html, format_table, printable
+from drkit.common.text_format import escape_html, format_table, printable, printable_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -87,7 +86,7 @@ def _html_finding(rule: AuditRule, finding: Finding, runbooks: Mapping[str, Runb
     impact_row = f"<dt>Impact</dt><dd>{escape_html(impact)}</dd>" if impact else ""
     patch = ""
     if finding.fix.patch:
-        text = json.dumps(dict(finding.fix.patch), indent=2, ensure_ascii=False)
+        text = printable_json(dict(finding.fix.patch))
         patch = (
             f"<details><summary>as a patch ({escape_html(finding.fix.patch_kind)})</summary>"
             f"<pre>{escape_html(text)}</pre></details>"
@@ -299,7 +298,7 @@ def format_fix(fix: Fix) -> tuple[str, ...]:
     commands = tuple(f"$ {line}" for line in fix.commands)
     if not fix.patch:
         return commands
-    patch = json.dumps(dict(fix.patch), ensure_ascii=False)
+    patch = printable_json(dict(fix.patch), indent=None)
     if fix.patch_kind == "apply":
         return (f"$ {shell_command('printf', '%s', patch)} | {_APPLY_COMMAND}", *commands)
     return (f"{_CONFIG_FILES[fix.patch_kind]}: {patch}", *commands)

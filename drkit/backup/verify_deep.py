@@ -25,6 +25,7 @@ from drkit.cluster.manifests import read_export
 from drkit.cluster.manifests.dry_run import dry_run_objects
 from drkit.cluster.nodes import file_archive, volume_archive
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.process import PipedProcess
 from drkit.common.text_format import first_lines
@@ -187,9 +188,9 @@ def restore_to_scratch(vault: Vault, source: SourceEntry, scratch: ScratchServer
         return _verify_database(vault, source, scratch, task)
     except (psycopg.Error, StatementFailed) as error:
         raise VerificationFailed(
-            f"{source.name}: the scratch PostgreSQL failed: {process.tail(str(error))}",
+            f"{source.name}: the scratch PostgreSQL failed: {public_reason(str(error))}",
             "check this machine's free memory and disk space, and the functions that the database's constraints call",
-        ) from error
+        ) from None  # the cause may quote rows
 
 
 def _verify_database(vault: Vault, source: SourceEntry, scratch: ScratchServer, task: Task) -> ContentReport:
@@ -443,8 +444,7 @@ def restore_roles(sql: str, scratch: ScratchServer) -> list[str]:
             try:
                 server.execute(statement)
             except psycopg.Error as error:
-                # The full message quotes the statement, which may hold a password hash.
-                reason = str(error).partition("\n")[0]
+                reason = public_reason(str(error))
                 missing_locale = error.sqlstate == INVALID_PARAMETER_VALUE and '"lc_' in reason
                 if not missing_locale:
                     return [f"the roles cannot be restored: {reason}"]

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.points.wal_archive import PARTIAL_SUFFIX, chain_files, contiguous_files
 from drkit.postgres.replication import format_lsn, parse_lsn
@@ -80,7 +81,7 @@ def recover(archive: WalArchive, window: RecoveryWindow, at: datetime | None) ->
         try:
             yield RecoveredServer(scratch, _check_end(scratch, window, at))
         except (psycopg.Error, StatementFailed) as error:
-            raise VerificationFailed(f"{stream}: the recovered server failed: {process.tail(str(error))}") from error
+            raise VerificationFailed(f"{stream}: the recovered server failed: {public_reason(str(error))}") from None
 
 
 def _start_server(archive: WalArchive, server: ServerProfile, seed: ScratchSeed, stack: ExitStack) -> ScratchServer:

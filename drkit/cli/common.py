@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import functools
-import json
 import os
 import shutil
 import signal
@@ -21,7 +20,7 @@ from drkit.cli.completion import cache_names
 from drkit.common.config_option import add_config_option, suggesting_config
 from drkit.common.errors import EXIT_CODES, NOT_SAFE, DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.redaction import mask, mask_credentials, mask_document
-from drkit.common.text_format import fit_table, printable, printable_lines, wrap_text
+from drkit.common.text_format import fit_table, printable, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -313,7 +312,7 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
 
 def show_json(document: dict[str, Any]) -> None:
     """Print the command's JSON document to stdout, with secrets masked."""
-    print(json.dumps(mask_document(document), indent=2, ensure_ascii=False))
+    print(printable_json(mask_document(document)))
 
 
 def write_report(path: Path, text: str) -> None:

@@ -163,11 +163,9 @@ def show(
     recovery_point = setup.read_catalog().find(point)
     descriptor = open_descriptor(recovery_point, setup.vaults, setup.verifier)
     if as_json:
-        # "earlier" holds the archive comments of other points, which only prune needs.
-        document = {name: value for name, value in descriptor.as_json().items() if name != "earlier"}
         show_json(
             {
-                **document,
+                **descriptor.as_json(),
                 "complete": recovery_point.complete,
                 "missing": list(recovery_point.missing_sources),
                 "removed": list(recovery_point.pruned_sources),

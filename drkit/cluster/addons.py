@@ -220,7 +220,7 @@ def _parse_document(name: str, text: str) -> Mapping[str, Any]:
     try:
         document = safe_yaml.load(text, YAML(typ="safe", pure=True))
     except YAMLError as error:
-        raise ValueError(f"{name}.yaml is not a valid manifest: {error}") from error
+        raise ValueError(f"{name}.yaml is not a valid manifest: {type(error).__name__}") from None
     return document if isinstance(document, dict) else {}
 
 

@@ -279,7 +279,7 @@ def _try_patch(api: KubeApi, patch: ResolvedPatch, *, dry_run: bool, take_over: 
     except KubeRefused as error:
         denied = error.status == HTTPStatus.FORBIDDEN and any(text in error.server_message for text in _RBAC_MESSAGES)
         state = FORBIDDEN if denied else REFUSED
-        return PatchResult(patch.number, str(patch), state, reason=api_errors.describe_error(error))
+        return PatchResult(patch.number, str(patch), state, reason=error.reason)
 
 
 def _server_side_apply(

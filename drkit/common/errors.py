@@ -49,6 +49,10 @@ class DrkitError(Exception):
         if transient:
             self.transient = True
 
+    def replace_message(self, message: str) -> None:
+        """Change the message, also for tracebacks."""
+        self.message, self.args = message, (message,)
+
     @property
     def message_with_hint(self) -> str:
         """The message, followed by any hint in parentheses."""
@@ -106,6 +110,7 @@ class KubeRefused(SourceFailed):
     Args:
         status: the HTTP status code.
         server_message: the API server's own message. Like ``causes``, it may quote values from the object.
+        reason: the server's reasons without those values.
     """
 
     def __init__(
@@ -116,9 +121,11 @@ class KubeRefused(SourceFailed):
         server_message: str = "",
         causes: tuple[StatusCause, ...] = (),
         *,
+        reason: str = "",
         transient: bool = False,
     ) -> None:
         super().__init__(message, hint, transient=transient)
+        self.reason = reason or message
         self.status = status
         self.server_message = server_message or message
         self.causes = causes

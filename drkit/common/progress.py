@@ -25,7 +25,7 @@ from drkit.common import state
 from drkit.common.clock import SystemClock, format_timestamp_ms
 from drkit.common.config_option import add_config_option
 from drkit.common.redaction import mask, mask_credentials, mask_document
-from drkit.common.text_format import format_size, printable_lines, wrap_text
+from drkit.common.text_format import format_size, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -82,9 +82,7 @@ def format_log_line(moment: datetime, level: LogLevel, message: str, fields: dic
     """Return a JSON log line without a newline, with secrets masked."""
     stamp = format_timestamp_ms(moment)
     extra = {name: value for name, value in fields.items() if value is not None}
-    return json.dumps(
-        {"time": stamp, "level": level, **mask_document({"message": message, **extra})}, ensure_ascii=False
-    )
+    return printable_json({"time": stamp, "level": level, **mask_document({"message": message, **extra})}, indent=None)
 
 
 def parse_log_line(text: str) -> tuple[LogLevel, str, dict[str, Any]]:

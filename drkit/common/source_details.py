@@ -1,6 +1,7 @@
 """The metadata that a recovery point records about each source, for verification and restore.
 
 The keys are part of the signed descriptor, so a new version can add keys but must keep reading the old ones.
+A key is shown to the user only if ``drkit.common.disclosure.descriptor_details`` lists it.
 """
 
 from __future__ import annotations

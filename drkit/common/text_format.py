@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from html import escape
@@ -89,6 +90,12 @@ def printable_lines(text: str) -> str:
 def printable(text: str) -> str:
     """Replace control characters, so that names from a cluster or vault cannot manipulate the terminal."""
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
+
+
+def printable_json(document: object, *, indent: int | None = 2) -> str:
+    """Serialize a document with escapes for all characters that could manipulate a terminal."""
+    text = json.dumps(document, indent=indent, ensure_ascii=False)
+    return re.sub(r"[^\n -~]", lambda match: match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1], text)
 
 
 def escape_html(text: str) -> str:

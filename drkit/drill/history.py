@@ -6,7 +6,6 @@ A run's name starts with its UTC time, as in ``20261122T024500Z-worker-down``.
 
 from __future__ import annotations
 
-import json
 import re
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from drkit.common import process, state
 from drkit.common.errors import ClusterBusy
 from drkit.common.redaction import mask
 from drkit.common.state import state_dir
+from drkit.common.text_format import printable_json
 from drkit.drill import record
 from drkit.drill.report import verdict_page
 from drkit.drill.verdict import EXIT_CODES, Verdict
@@ -133,7 +133,7 @@ def write_reports(path: Path, verdict: Verdict) -> DrillFiles:
         OSError: the record cannot be read or a report cannot be written.
     """
     files = report_paths(path)
-    _write_redacted(files.verdict, json.dumps(verdict.as_json(), indent=2, ensure_ascii=False) + "\n")
+    _write_redacted(files.verdict, printable_json(verdict.as_json()) + "\n")
     _write_redacted(files.page, verdict_page.render_verdict_page(verdict, list(record.read_record(path))))
     return files
 
@@ -146,7 +146,7 @@ def verdict_json(verdict: Verdict, files: DrillFiles) -> dict[str, Any]:
 def write_suite(directory: Path, name: str, suite: SuiteResult) -> Path:
     """Write a suite's result as JSON and return its path."""
     path = directory / f"{name}.suite.json"
-    _write_redacted(path, json.dumps(suite.as_json(), indent=2, ensure_ascii=False) + "\n")
+    _write_redacted(path, printable_json(suite.as_json()) + "\n")
     return path
 
 

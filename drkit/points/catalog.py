@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from drkit.common import state
 from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
-from drkit.points import accepted_losses, archive_names
+from drkit.points import accepted_losses, archive_names, descriptor_cache
 from drkit.points.descriptor import MAX_DESCRIPTOR_BYTES, decode_descriptor, decode_summary, decode_verification
 from drkit.points.point import Point, fallback_message
 from drkit.points.selection import backup_group
@@ -23,7 +23,6 @@ from drkit.vault.vault import VaultListing
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from collections.abc import Set as AbstractSet
-    from pathlib import Path
 
     from drkit.points.descriptor import Descriptor, Verification
     from drkit.points.signing import Verifier
@@ -317,7 +316,7 @@ def _cached_comments(vault: Vault, archive_ids: Mapping[str, str], present: Abst
             )
     if uncached or len(cached) > len(archive_ids):
         for stale_id in cached.keys() - present:
-            _descriptor_file(stale_id).unlink(missing_ok=True)
+            descriptor_cache.remove(stale_id)
         state.write_durably(file, json.dumps({archive_ids[name]: comment for name, comment in comments.items()}))
     return comments
 
@@ -342,11 +341,7 @@ def cache_comment(vault: Vault, archive: Archive, comment: str) -> None:
 def cache_descriptor(vault: Vault, archive: Archive, comment: str, full_text: bytes) -> None:
     """Cache a newly stored descriptor and its summary."""
     cache_comment(vault, archive, comment)
-    state.write_durably(_descriptor_file(archive.archive_id), full_text.decode())
-
-
-def _descriptor_file(archive_id: str) -> Path:
-    return state.cache_dir() / "descriptors" / f"{archive_id}.json"
+    descriptor_cache.write(vault, archive.archive_id, full_text)
 
 
 def open_descriptor(
@@ -377,13 +372,10 @@ def open_descriptor(
 
 
 def _cached_descriptor_text(vault: Vault, name: str, archive_id: str, expected_sha256: str) -> bytes:
-    file = _descriptor_file(archive_id)
-    with suppress(FileNotFoundError):
-        cached = file.read_bytes()
-        if hashlib.sha256(cached).hexdigest() == expected_sha256:
-            return cached
-    text = read_descriptor_text(vault, name)
-    state.write_durably(file, text.decode(errors="replace"))
+    text = descriptor_cache.read(vault, archive_id)
+    if hashlib.sha256(text).hexdigest() != expected_sha256:
+        text = read_descriptor_text(vault, name)
+        descriptor_cache.write(vault, archive_id, text)
     return text
 
 

@@ -11,9 +11,10 @@ import base64
 import hashlib
 import json
 import zlib
-from dataclasses import KW_ONLY, asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from drkit.common.disclosure.descriptor_details import public_details
 from drkit.common.errors import BackupFailed, VerificationFailed
 from drkit.points.signing import decode_record, encode_record
 
@@ -145,8 +146,10 @@ class Descriptor:
         return f"{source.name} in vault {source.vault}" if several else source.name
 
     def as_json(self) -> dict[str, Any]:
-        """Return the document that is signed, stored and shown."""
-        return {**asdict(self), "complete": self.complete}
+        """Return the document that may be shown. ``earlier`` is left out because only prune needs it."""
+        sources = [{**vars(source), "details": public_details(source.details)} for source in self.sources]
+        document = {name: value for name, value in asdict(replace(self, sources=())).items() if name != "earlier"}
+        return {**document, "sources": sources, "complete": self.complete}
 
 
 @dataclass(frozen=True)
@@ -183,7 +186,7 @@ def canonical_json(value: Any) -> bytes:
 
 def encode_descriptor(descriptor: Descriptor, signer: Signer) -> bytes:
     """Return the signed full text."""
-    body = descriptor.as_json()
+    body = {**asdict(descriptor), "complete": descriptor.complete}
     document = {"descriptor": body, "key": signer.public, "signature": signer.sign(canonical_json(body))}
     return (json.dumps(document, sort_keys=True, indent=1, ensure_ascii=False) + "\n").encode()
 

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.manifests import object_diff, read_export
+from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.points import archive_reader
 from drkit.points.archive_reader import open_checked
 from drkit.points.point import SourceCopies
@@ -222,7 +223,14 @@ def _diff_topology(old: SourceEntry, new: SourceEntry, vaults: Mapping[str, Vaul
     changes: list[PointDifference] = []
     for resource in sorted(before.keys() | after.keys()):
         if resource in before and resource in after:
-            changes += diff_mappings(new.name, resource, before[resource], after[resource])
+            changes += map(_hide_annotation, diff_mappings(new.name, resource, before[resource], after[resource]))
         else:
             changes.append(PointDifference(new.name, resource, "added" if resource in after else "removed"))
     return changes
+
+
+def _hide_annotation(change: PointDifference) -> PointDifference:
+    """Hide the one free-form part of a topology. k3s copies its arguments and environment into annotations."""
+    if " annotations." not in change.item:
+        return change
+    return replace(change, before=change.before and HIDDEN, after=change.after and HIDDEN)

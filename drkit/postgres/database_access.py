@@ -93,7 +93,7 @@ class PsycopgSession:
         try:
             return self._connection.execute(query)
         except psycopg.Error as error:
-            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
+            raise StatementFailed(str(error), error.sqlstate or "") from None  # the cause may quote rows
 
     def scan(self, scan: TableScan) -> None:
         import psycopg  # noqa: PLC0415 - slow import
@@ -101,7 +101,7 @@ class PsycopgSession:
         try:
             _scan(self._connection.pgconn, scan)
         except psycopg.Error as error:
-            raise StatementFailed(process.tail(str(error)), error.sqlstate or "") from error
+            raise StatementFailed(str(error), error.sqlstate or "") from None  # the cause may quote rows
 
     def cancel(self) -> None:
         with suppress(Exception):  # the statement or the connection has already ended

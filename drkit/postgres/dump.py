@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
 from drkit.common.text_format import join_truncated
@@ -275,6 +276,7 @@ class DatabaseDump:
         return states
 
     def _classify_error(self, error: SourceFailed) -> SourceFailed:
+        error.replace_message(public_messages(error.message))
         if "LOCK TABLE" in error.message and "timeout" in error.message:
             return TablesBusy(f"{self.access.display_name}: tables stayed locked by other sessions\n{error.message}")
         error.hint = error.hint or _find_hint(error.message)

@@ -7,9 +7,11 @@ copy is written to disk.
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from drkit.common.disclosure.sql_text import public_statement
 from drkit.common.text_format import join_truncated
 from drkit.postgres import extensions, pg_restore
 from drkit.postgres.adapt_entries import MISSING_COLLATION, EntryAdapter, find_late_tables
@@ -52,15 +54,13 @@ _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _NOT_POPULATED = "has not been populated"
 _DENIED = "permission denied"
-_CREDENTIALS = re.compile(
-    r"""\b(password"?|CONNECTION|^ALTER ROLE .* SET "[^"]*\.[^"]*" TO)\s+E?'(?:[^']|'')*'""", re.IGNORECASE
-)
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
 _DISABLED_SUBSCRIPTION = (
     "subscription {name} is disabled; check its slot on the publisher, then run: ALTER SUBSCRIPTION {name} ENABLE;"
     " ALTER SUBSCRIPTION {name} REFRESH PUBLICATION WITH (copy_data = false)"
 )
+_HIDDEN_HINT = "-- the hidden values are in the dump: drkit restore --into DIR"
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
 
 
@@ -70,7 +70,16 @@ class RefusedObject:
 
     what: str
     reason: str
-    statement: str
+    statement: str = field(default="", repr=False)
+    """It may hold values: show ``retry`` instead."""
+    advice: str = ""
+    """What to do if no statement helps."""
+
+    @property
+    def retry(self) -> str:
+        """What the user can do once the cause is fixed."""
+        public = public_statement(self.statement)
+        return self.advice or (public if public == self.statement else f"{public} {_HIDDEN_HINT}")
 
     def __str__(self) -> str:
         return f"{self.what}: {self.reason}"
@@ -90,11 +99,6 @@ class LoadResult:
         return [item for item in self.refused if item.what.startswith("extension ")]
 
 
-def hide_credentials(statement: str) -> str:
-    """Remove passwords, connection strings and custom settings from a statement that is shown to the user."""
-    return _CREDENTIALS.sub(r"\1 '…'", statement)
-
-
 def _is_event_trigger(entry: TocEntry) -> bool:
     """Return whether the entry must come last. A trigger that is enabled ALWAYS fires even in a neutralized session."""
     is_label = entry.kind in ("COMMENT", "SECURITY LABEL") and entry.tag.startswith(b"EVENT TRIGGER ")
@@ -102,19 +106,19 @@ def _is_event_trigger(entry: TocEntry) -> bool:
 
 
 def _is_denied(error: RestoreError) -> bool:
-    return error.reason.startswith(_DENIED)
+    return error.server_message.startswith(_DENIED)
 
 
 def _violates_domain(error: RestoreError) -> bool:
-    return error.reason.startswith("value for domain ")
+    return error.server_message.startswith("value for domain ")
 
 
 def _reads_empty_view(error: RestoreError) -> bool:
-    return error.reason.endswith(_NOT_POPULATED)
+    return error.server_message.endswith(_NOT_POPULATED)
 
 
 def _names_missing_relation(error: RestoreError) -> bool:
-    return error.is_bad_input and _MISSING_RELATION.fullmatch(error.reason) is not None
+    return error.is_bad_input and _MISSING_RELATION.fullmatch(error.server_message) is not None
 
 
 class DumpLoad:
@@ -299,7 +303,7 @@ class DumpLoad:
         Even a foreign key or a trigger makes PostgreSQL plan the expressions of its table's indexes and partition key.
         """
         entries = [entry for error in errors if (entry := self._entry(error))]
-        if not any(_UNRESOLVED_NAME.fullmatch(error.reason) for error in errors):
+        if not any(_UNRESOLVED_NAME.fullmatch(error.server_message) for error in errors):
             return errors
         in_schemas = (entry for entry in entries if b"LARGE OBJECT" not in entry.tag and entry.schema)
         self._adapter.ids_needing_path = {entry.id for entry in in_schemas}
@@ -364,9 +368,7 @@ class DumpLoad:
                 (obstacle, entry)
                 for entry, error in refused
                 if progress or not error.is_bad_input
-                for obstacle in remove_obstacles(
-                    self._session, self._toc.name(entry), error.reason, last_resort=not progress
-                )
+                for obstacle in remove_obstacles(self._session, self._toc.name(entry), error, last_resort=not progress)
             ]
             if not (obstacles or progress):
                 break
@@ -403,17 +405,17 @@ class DumpLoad:
         if name in self._tables:
             self.result.missing[self._tables[name]] = count
         lines = join_truncated([str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in lost], 20)
-        statement = f"{_RELOAD_HINT} {name[1]} --file=- (correct and load only these lines of its COPY: {lines})"
+        advice = f"{_RELOAD_HINT} {shlex.quote(name[1])} --file=- (correct and load only these COPY lines: {lines})"
         what = f"{count} of the rows of {'.'.join(name)}"
-        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))
+        self.result.refused.append(RefusedObject(what=what, reason=reason, advice=advice))
 
     def _report_differences(self) -> None:
         """Report what differs from the source although no statement was refused."""
         self.result.warnings += extensions.describe_changed_versions(self._session, self._details)
         for table, extension in extensions.list_lost_tables(self._session, self._details):
             reason = f"it was added to the extension {extension}, so pg_dump left it out"
-            statement = f"on the source, before the next backup: ALTER EXTENSION {extension} DROP TABLE {table};"
-            self.result.refused.append(RefusedObject(what=f"table {table}", reason=reason, statement=statement))
+            advice = f"on the source, before the next backup: ALTER EXTENSION {extension} DROP TABLE {table};"
+            self.result.refused.append(RefusedObject(what=f"table {table}", reason=reason, advice=advice))
         for entry in self._toc.entries:
             if entry.kind == "SUBSCRIPTION":
                 name = quote_identifier(self._toc.text(entry.tag))
@@ -436,7 +438,7 @@ class DumpLoad:
 
     def _report_entry(self, entry: TocEntry, reason: str) -> None:
         name = ".".join(filter(None, self._toc.name(entry)))
-        statement = hide_credentials(self._toc.text(entry.definition).strip())
+        statement = self._toc.text(entry.definition).strip()
         if entry.kind == "COMMENT":
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
@@ -445,8 +447,7 @@ class DumpLoad:
             for key in recorded:
                 if split_identifiers(key) == self._toc.name(entry):
                     self.result.missing[key] = recorded[key]["rows"] if entry.kind == TABLE_DATA else 0
-        if entry.kind == TABLE_DATA:
-            statement = f"{_RELOAD_HINT} {self._toc.text(entry.tag)}"
+        advice = f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}" if entry.kind == TABLE_DATA else ""
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
             definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())
             validation = add_not_valid(self._session, definition)
@@ -455,4 +456,4 @@ class DumpLoad:
         what = f"{kind or entry.kind.lower()} {name}"
         if entry.kind == "RULE" and name.endswith(" _RETURN"):  # pg_dump has created a placeholder for the view
             what, reason = f"view {name.removesuffix(' _RETURN')}", f"{reason} (the view returns one row of nulls)"
-        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement))
+        self.result.refused.append(RefusedObject(what=what, reason=reason, statement=statement, advice=advice))

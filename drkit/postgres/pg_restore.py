@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import new_memory_file, widen_pipe, write_all
 from drkit.postgres import sql_session
@@ -288,7 +289,9 @@ class RestoreError:
     entry_id: int | None
     """``None`` for statements that pg_restore generates, such as ``ALTER … OWNER``."""
     reason: str
-    """Without the details, which may quote rows."""
+    """What may be shown of the error."""
+    server_message: str
+    """The first line. Like the statement, it may hold values."""
     statement: str
     is_bad_input: bool
     """COPY could not read a row or find its partition, so no expression of the table was the cause."""
@@ -303,10 +306,13 @@ def parse_errors(stderr: str) -> list[RestoreError]:
             statement = ""
         if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
             ids, reason = _ENTRY_ID.findall(statement or first_line), _SERVER_ERROR.search(first_line)
+            server_message = reason[1] if reason else first_line.removeprefix("error: ")
+            details = message.partition("\nCommand was: ")[0].removeprefix(first_line)
             errors.append(
                 RestoreError(
                     entry_id=int(ids[-1 if statement else 0]) if ids else None,
-                    reason=reason[1] if reason else first_line.removeprefix("error: "),
+                    reason=public_reason(server_message + details),
+                    server_message=server_message,
                     statement=statement,
                     is_bad_input=_BAD_INPUT.search(message) is not None,
                 )
@@ -326,12 +332,13 @@ def require_completed(status: int, stderr: str) -> None:
 
 
 def restore_error(status: int, stderr: str) -> RestoreFailed:
-    """Describe a failed run, without the quoted statements."""
+    """Describe a failed run, without the quoted statements and values."""
     messages = [message.partition("\nCommand was: ")[0] for message in _MESSAGE_START.split(stderr)]
     if cause := _SERVER_FAILURE.search(stderr) or _CONTENTION.search(stderr):  # later errors must not displace it
         messages = [_MESSAGE_START.split(stderr[cause.start() :])[1].partition("\nCommand was: ")[0]]
     return RestoreFailed(
-        f"pg_restore ended with status {status}\n" + process.tail("\n".join(dict.fromkeys(messages))),
+        f"pg_restore ended with status {status}\n"
+        + process.tail("\n".join(dict.fromkeys(map(public_reason, messages)))),
         "fix the cause on the server, then repeat the command; continue a restore with --resume",
     )
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Sequence
 
     from drkit.postgres.dump_format import Toc, TocEntry
-    from drkit.postgres.pg_restore import PgRestore, StoredDump
+    from drkit.postgres.pg_restore import PgRestore, RestoreError, StoredDump
     from drkit.postgres.sql_session import SqlSession
 
 
@@ -83,21 +83,24 @@ class RowObstacle:
     """The error that a generated column's expression raised; empty for a constraint."""
 
 
-def remove_obstacles(session: SqlSession, table: Sequence[str], reason: str, *, last_resort: bool) -> list[RowObstacle]:
+def remove_obstacles(
+    session: SqlSession, table: Sequence[str], error: RestoreError, *, last_resort: bool
+) -> list[RowObstacle]:
     """Drop the check or NOT NULL constraints of a table and of its domains, and return them in that order.
 
     Args:
         table: its schema and name.
-        reason: the error with which its rows were refused.
+        error: the error with which its rows were refused.
         last_resort: turn its generated columns into empty ordinary columns instead.
     """
+    reason = error.server_message
     is_about_null = reason.startswith("null value in column") or reason.endswith("does not allow null values")
     constraints = _NOT_NULL_CONSTRAINTS if is_about_null else _CHECK_CONSTRAINTS
     query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else constraints)).format(
         table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
     )
     return [
-        RowObstacle(name=name, add=add, comment=comment, generation_error=reason if last_resort else "")
+        RowObstacle(name=name, add=add, comment=comment, generation_error=error.reason if last_resort else "")
         for name, drop, add, comment in session.execute(query).fetchall()
         if not try_statement(session, drop)
     ]

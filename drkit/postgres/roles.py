@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import SourceFailed
 from drkit.postgres import programs
 from drkit.postgres.connection import libpq_environment
@@ -72,7 +73,8 @@ def dump_globals(dsn: Dsn, server_major: int, bin_dirs: Iterable[Path], *, role:
         fallback = process.run([*base, "--no-role-passwords"], deadline=_TIMEOUT_SECONDS, env=env, pass_fds=fds)
     if fallback.status != 0:
         raise SourceFailed(
-            f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n{process.tail(fallback.stderr)}"
+            f"{dsn.display_name}: pg_dumpall ended with status {fallback.status}\n"
+            + process.tail(public_messages(fallback.stderr))
         )
     return Globals(fallback.stdout, passwords=False)
 

@@ -12,6 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from drkit.common.disclosure.sql_text import public_messages, public_reason
 from drkit.common.errors import SourceFailed
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ _QUERY_KEYWORDS = ("select", "with", "values", "table")
 
 
 class StatementFailed(Exception):
-    """The server rejected a statement, or the connection was lost.
+    """The server rejected a statement, or the connection was lost. The message keeps no values.
 
     Args:
         sqlstate: empty if the server reported no error.
@@ -65,13 +66,13 @@ class StatementFailed(Exception):
     """
 
     def __init__(self, message: str, sqlstate: str = "", *, lost: bool = False) -> None:
-        super().__init__(message)
+        super().__init__(public_reason(message, sqlstate) if sqlstate else public_messages(message))
         self.sqlstate = sqlstate
         self.lost = lost
 
     @property
     def reason(self) -> str:
-        """The message without its details, which may quote rows or the statement."""
+        """The first line of the message."""
         return str(self).partition("\n")[0]
 
 

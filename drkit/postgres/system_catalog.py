@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from drkit.common.disclosure.descriptor_details import public_details
 from drkit.postgres.extensions import installed_versions
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal
 
@@ -452,8 +453,13 @@ def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> 
     """Describe the properties of a restored database that differ from the original."""
     compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
     changed = [name for name in compared if name in original and original[name] != current[name]]
-    differences = [f"{name} is {current[name]!r}, was {original[name]!r}" for name in changed if name != "settings"]
-    if "settings" in changed:  # their values may be secrets
+    public = public_details({"properties": original})["properties"]
+    differences = [
+        f"{name} is {current[name]!r}, was {original[name]!r}" if name in public else f"{name} differs"
+        for name in changed
+        if name != "settings"
+    ]
+    if "settings" in changed:
         pairs = _setting_pairs(original) ^ _setting_pairs(current)
         names = {value.partition("=")[0] + (f" of role {role}" if role else "") for role, value in pairs}
         differences.append(f"these settings differ: {', '.join(sorted(names))}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster.kube.api_errors import DENIALS, describe_error
+from drkit.cluster.kube.api_errors import DENIALS
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.redaction import mask
 from drkit.restore.context import retry_command
@@ -65,7 +65,7 @@ def create_or_omit_cluster(
         if error.transient:
             raise
         refused = isinstance(error, KubeRefused) and error.status in DENIALS
-        reason = (describe_error(error) if isinstance(error, KubeRefused) else "") or error.message
+        reason = error.reason if isinstance(error, KubeRefused) else error.message
         if not may_omit_data(request, call, refused=refused):
             raise RestoreFailed(reason, f"{error.hint}\n{CONTINUE_HINT}".strip()) from error
     return _omit_cluster(context, call, cluster, reason)

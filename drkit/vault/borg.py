@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import hashlib
 import json
 import logging
 import os
@@ -13,6 +14,7 @@ import subprocess
 import sys
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -45,6 +47,8 @@ _SHORT_SECONDS = 600.0
 _LONG_SECONDS = 24 * 3600.0
 _MAYBE_NOT_FOUND = (errors.NoSuchPoint, errors.DrkitError)
 """Borg reports a missing archive on delete with either a specific or a generic exit status."""
+_KEY_ITERATIONS = 100_000
+"""As in Borg, so that the cache is no faster way to guess the passphrase."""
 _FREE_SPACE_DIVISOR = 50
 """Reserves 2 % of a local disk, up to the limit below, so that a full vault can still be pruned."""
 _MAX_FREE_SPACE_BYTES = 2 * 1024**3
@@ -129,6 +133,10 @@ class BorgVault:
     def is_recorded(self) -> bool:
         """Whether this machine has opened a repository at the vault's address, and so accepts no other."""
         return self.paths.id_file.exists()
+
+    @cached_property
+    def cache_key(self) -> bytes:
+        return hashlib.pbkdf2_hmac("sha256", self._passphrase.encode(), self.identity.encode(), _KEY_ITERATIONS)
 
     def with_state_in(self, directory: Path) -> BorgVault:
         """Return a view without Borg's state. Read ``drkit.vault.local_state`` before writing through it."""

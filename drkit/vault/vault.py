@@ -85,6 +85,11 @@ class Vault(Protocol):
         """A short, stable id of the vault's address, used in the names of lock and state files."""
         ...
 
+    @property
+    def cache_key(self) -> bytes:
+        """32 secret bytes that encrypt what this machine caches of the vault's content."""
+        ...
+
     def create(self) -> bool:
         """Create the repository unless it exists, and return whether it was created."""
         ...

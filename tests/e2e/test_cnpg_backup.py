@@ -181,7 +181,8 @@ def test_unusual_names_encodings_and_large_objects_pass_deep_verification(
     configure(cluster_site, shop, extra_yaml=f"postgresql: {{scratch_image: {json.dumps(shop.image)}}}")
     point = back_up(cluster_site)
     old = find_source(point, PREFIX + LATIN1_DATABASE)["details"]
-    assert (old["encoding"], old["properties"]["comment"], old["fingerprint"]["large_objects"]) == ("LATIN1", "über", 7)
+    assert (old["encoding"], old["fingerprint"]["large_objects"]) == ("LATIN1", 7)
+    assert "comment" not in old["properties"]
     assert (
         find_source(point, PREFIX + UNUSUAL_DATABASE)["details"]["fingerprint"]["tables"].keys()
         == old["fingerprint"]["tables"].keys()

@@ -158,7 +158,10 @@ def test_refused_roles_and_owners_are_named(old_server: CaseServer, new_server: 
     refused: list[Any] = []
     script = "CREATE ROLE clerk; ALTER ROLE clerk PASSWORD 'hash';"
     assert load_and_verify.create_roles(backup.target(access).destination, script, None, refused.append) == []
-    assert [item.statement for item in refused] == ["CREATE ROLE clerk;", "ALTER ROLE clerk PASSWORD '…';"]
+    assert [item.retry.partition(" --")[0] for item in refused] == [
+        "CREATE ROLE clerk;",
+        "ALTER ROLE clerk PASSWORD <hidden>;",
+    ]
     assert_reported(backup.restore(access).refused, ["owner of TABLE public.item: must be"])
 
 
@@ -327,7 +330,8 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
         for statement in (f"drop table x \\! touch {tmp_path}/ran", "drop '", "drop E'\\'", "drop (", "drop $$", "/*"):
             assert try_statement(session, statement) == "not a single SQL statement"
         assert try_statement(session, r"""select E'\'\\', '\', 'e''s;' as "a""\q" """) == ""
-        assert try_statement(session, "call public.fail('XX000')") == "failed"
+        reason = {"dsn": "a function raised the error <hidden>", "pod": "failed"}[route]  # psql reports no context
+        assert try_statement(session, "call public.fail('XX000')") == reason
         for code in ("40P01", "53100", "55P03"):
             with pytest.raises(StatementFailed):
                 try_statement(session, f"call public.fail('{code}')")

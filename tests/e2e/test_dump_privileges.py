@@ -188,9 +188,9 @@ def test_settings_of_a_role_are_refused_safely(target: CaseServer) -> None:
         CREATE ROLE traced; ALTER ROLE traced SET session_preload_libraries TO 'auto_explain';"""
     refused: list[RefusedObject] = []
     load_and_verify.create_roles(NetworkDatabase(target.postgres.dsn(NAME), None, ()), script, None, refused.append)
-    assert [item.statement for item in refused] == [
-        "ALTER ROLE api SET session_preload_libraries TO 'auto_explain', 'absent';",
-        """ALTER ROLE api SET "plpgsql.variable_conflict" TO '…';""",
+    assert [item.retry.partition(" --")[0] for item in refused] == [
+        "ALTER ROLE api SET session_preload_libraries TO <hidden>, <hidden>;",
+        """ALTER ROLE api SET "plpgsql.variable_conflict" TO <hidden>;""",
     ]
     assert target.sql("select rolname from pg_roles where rolconfig is not null", "postgres") == [("traced",)]
 

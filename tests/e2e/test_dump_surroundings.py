@@ -106,7 +106,7 @@ def test_invalid_rows_do_not_cost_the_others(
     backup = back_up(source.access(route), tmp_path)
     result = backup.restore(target.access(route))
     assert_reported(result.refused, ["2 of the rows of public.note: invalid byte sequence", "foreign key .*NOT VALID"])
-    assert result.refused[0].statement.endswith("500, 700)")
+    assert result.refused[0].retry.endswith("500, 700)")
     assert target.sql("select count(*), sum(twice) from note") == [(998, 1000 * 1001 - 2400)]
     target.sql("delete from note where id = 1")
     with pytest.raises(VerificationFailed, match="997 rows, expected 998"):

@@ -184,7 +184,7 @@ def test_verification_names_missing_changed_and_managed_objects(exported: Export
         for change in by_kind["core/secrets"].different
         for field in change.fields
     ]
-    assert changes == [("secret", "data.password", "(secret)")]
+    assert changes == [("secret", "data.password", "<hidden>")]
     assert by_kind["rbac.authorization.k8s.io/clusterroles"].managed == ("view",)
     assert sum(len(kind.missing) + len(kind.different) for kind in comparison.kinds) == 3
     assert filtered.equal

@@ -6,7 +6,8 @@ undo() { :; }
 trap 'status=$?; trap "" TERM PIPE; undo >/dev/null 2>&1 || :; rm -rf "$work" || :; exit "$status"' EXIT
 trap 'trap "" TERM; exit 143' TERM PIPE URG
 
-fail() { printf '%s\n' "$1" >&2; exit 1; }
+# drkit shows only the lines of stderr that start with "drkit: ". They must not quote the output of a client.
+fail() { printf 'drkit: %s\n' "$1" >&2; exit 1; }
 
 # Create the temporary directory $work.
 # /dev/shm is small, but writable even if the root file system is read-only.

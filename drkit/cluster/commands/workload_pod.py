@@ -14,6 +14,7 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.volume_claims import pod_claims
+from drkit.common.disclosure.command_output import public_command_output
 from drkit.common.errors import SourceFailed
 from drkit.common.streams import PipeReader, TeeReader, background_stream
 
@@ -143,7 +144,7 @@ class WorkloadPod:
                 reader = TeeReader(PipeReader(running.fileno()), write)
                 return {"counts": keys | presets.count_records(self.preset.name, reader), "bytes": reader.size}
 
-            with background_stream(copy, running.abort, running.finish) as stream:
+            with background_stream(copy, running.abort, lambda: _finish(running)) as stream:
                 yield stream
 
     def count(self) -> Mapping[str, int]:
@@ -151,7 +152,8 @@ class WorkloadPod:
         if self.preset.name == "redis":
             return presets.count_redis_keys(self.probe())
         with self.dump() as stream:
-            _drain_and_finish(stream)
+            _drain(stream)
+            stream.finish()
             return dict(stream.details()["counts"])
 
     def load(self, send: Callable[[Write], None], *, size: int, has_oplog: bool) -> None:
@@ -177,9 +179,23 @@ class WorkloadPod:
         return self.api.execute(self.entry.namespace, fields.name(self.pod), self.container["name"], argv, stdin=stdin)
 
 
-def _drain_and_finish(running: PodProcess | FilteredStream) -> bytes:
+def _drain_and_finish(running: PodProcess) -> bytes:
+    start = _drain(running)
+    _finish(running)
+    return start
+
+
+def _drain(running: PodProcess | FilteredStream) -> bytes:
     start = b""
     while block := os.read(running.fileno(), _BLOCK):
         start += block[: _BLOCK - len(start)]
-    running.finish()
     return start
+
+
+def _finish(running: PodProcess) -> None:
+    try:
+        running.finish()
+    except SourceFailed as error:
+        outcome, _, output = error.message.partition("\n")
+        error.replace_message(f"{outcome}\n{public_command_output(output)}".rstrip())
+        raise

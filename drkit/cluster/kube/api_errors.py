@@ -1,7 +1,4 @@
-"""Classify and describe the errors with which the API server rejects an object.
-
-The server quotes rejected values, which may be secret, so descriptions omit them.
-"""
+"""Classify and describe the errors with which the API server rejects an object."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource
-    from drkit.common.errors import KubeRefused, StatusCause
+    from drkit.common.errors import KubeRefused
 
 
 DENIALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
@@ -31,7 +28,6 @@ _APPLY_LIMITATION: Final = re.compile(
 _IMMUTABLE: Final = re.compile(
     r"immutable|may not change|may not be changed|cannot change|updates to .* are forbidden|cannot be changed"
 )
-_QUOTED_VALUE: Final = re.compile(r"(?:Invalid|Duplicate|Unsupported) value: ")
 _REPLACEABLE: Final = frozenset(
     {
         ("", "configmaps"),
@@ -121,16 +117,3 @@ def changed_immutable_fields(error: KubeRefused, kind: Resource, live: Object, d
 
 def _is_below(path: str, field: str) -> bool:
     return path == field or path.startswith((f"{field}.", f"{field}["))
-
-
-def describe_error(error: KubeRefused) -> str:
-    """Return the server's reasons without the quoted values."""
-    reasons = [_describe_cause(cause) for cause in error.causes if cause.field]
-    return "; ".join(reasons) or error.server_message
-
-
-def _describe_cause(cause: StatusCause) -> str:
-    message = cause.message.partition("\n")[0]
-    # The reason follows the quoted value.
-    reason = message.rpartition(": ")[2] if _QUOTED_VALUE.match(message) else message
-    return f"{cause.field}: {reason}"

@@ -30,6 +30,7 @@ from drkit.cluster.kube.transport import (
     shutdown_socket,
 )
 from drkit.common.clock import SystemClock
+from drkit.common.disclosure.object_values import public_refusal
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, StatusCause
 from drkit.common.yaml_writer import dump_yaml
 
@@ -54,6 +55,7 @@ _PAGE_DIVISOR: Final = 8
 _JSON: Final = "application/json"
 _APPLY: Final = "application/apply-patch+yaml"
 _MERGE: Final = "application/merge-patch+json"
+_MAX_CAUSES: Final = 10
 _MAX_MESSAGE_LENGTH: Final = 400
 _HINTS: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: UNAUTHORIZED_HINT,
@@ -226,8 +228,7 @@ class HttpApi:
     ) -> Object:
         query = {"fieldManager": manager} | ({"force": "true"} if take_over else {})
         query |= {"dryRun": "All"} if dry_run else {}
-        # The server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
-        return self._mutate("PATCH", path, query, _APPLY, dump_yaml(obj).encode())
+        return self._mutate("PATCH", path, query, _APPLY, obj)
 
     def patch(self, path: str, patch: Object) -> Object:
         return self._mutate("PATCH", path, {"fieldManager": FIELD_MANAGER}, _MERGE, patch)
@@ -269,18 +270,20 @@ class HttpApi:
         path: str,
         query: Mapping[str, str],
         content_type: str,
-        body: Object | bytes,
+        sent: Object,
         *,
         retry: bool = True,
     ) -> Object:
         """Send a write request, which must be safe to repeat."""
         target = f"{path}?{urlencode(query)}" if query else path
         headers = {"Accept": _JSON, "Content-Type": content_type}
+        # For apply, the server uses a YAML parser, which would treat U+0085 in a JSON string as a line break.
+        body = dump_yaml(sent).encode() if content_type == _APPLY else sent
         try:
             response = self._transport.request(method, target, headers=headers, body=body, retry=retry)
         except ResponseTooLarge:
             raise self._too_large_error(path) from None
-        return self._parse_response(path, response)
+        return self._parse_response(path, response, sent)
 
     def execute(
         self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
@@ -300,28 +303,33 @@ class HttpApi:
             raise self._too_large_error(path) from None
         return self._parse_response(path, response)
 
-    def _parse_response(self, path: str, response: KubeResponse) -> Object:
+    def _parse_response(self, path: str, response: KubeResponse, sent: Object | None = None) -> Object:
         try:
             document: Any = json.loads(response.body, parse_constant=_reject_constant)
         except (ValueError, RecursionError):
             document = None
         if response.status >= HTTPStatus.BAD_REQUEST:
-            raise self._status_error(path, response, document)
+            raise self._status_error(path, response, document, sent)
         if response.status >= HTTPStatus.MULTIPLE_CHOICES or not isinstance(document, dict):
             self._raise_malformed(path)
         return document
 
-    def _status_error(self, path: str, response: KubeResponse, document: Any) -> KubeRefused:
-        reason = fields.text(document, "message") or response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
-        reason = " ".join(reason.split())[:_MAX_MESSAGE_LENGTH]
+    def _status_error(self, path: str, response: KubeResponse, document: Any, sent: Object | None) -> KubeRefused:
+        message = fields.text(document, "message") or response.body[:_MAX_MESSAGE_LENGTH].decode(errors="replace")
+        causes = _parse_causes(document)
+        # Further lines of a cause are a diff with the live object.
+        by_field = [f"{cause.field}: {cause.message}".partition("\n")[0] for cause in causes if cause.field]
+        reasons = (public_refusal(text, sent) for text in by_field[:_MAX_CAUSES] or [message])
+        reason = "; ".join(reasons)[:_MAX_MESSAGE_LENGTH]
         error_type = KubeExpired if response.status == HTTPStatus.GONE else KubeRefused
         resource_path = path.partition("?")[0]
         return error_type(
             response.status,
             f"the API at {self.server} returned {response.status} for {resource_path}: {reason}",
             _HINTS.get(response.status, ""),
-            reason,
-            _parse_causes(document),
+            " ".join(message.split())[:_MAX_MESSAGE_LENGTH],
+            causes,
+            reason=reason,
         )
 
     def _raise_malformed(self, path: str) -> NoReturn:

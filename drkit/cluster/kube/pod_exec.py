@@ -341,5 +341,5 @@ def _handshake_error(endpoint: ApiEndpoint, status: int, body: bytes | bytearray
         reason = str(json.loads(body or b"")["message"])
     except (ValueError, KeyError, TypeError):
         reason = (body or b"").decode(errors="replace")[:200]
-    message = f"{host_and_port(endpoint)}: exec failed: {status} {reason}"
+    message = f"{host_and_port(endpoint)}: exec failed: {status} " + _KUBELET_URL.sub(r"\1", reason)
     return KubeRefused(status, message, _HINTS.get(status, ""), transient=status in _TRANSIENT_STATUSES)

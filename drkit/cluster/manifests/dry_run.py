@@ -86,7 +86,7 @@ def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, Re
         untestable = (
             error.status == HTTPStatus.NOT_FOUND
             or is_apply_limitation(error)
-            or _UNTESTABLE.search(error.message) is not None
+            or _UNTESTABLE.search(error.server_message) is not None
             or _exists_unchanged(api, kind.object_path(namespace, name), obj)
         )
         return untestable, RejectedObject(kind_name, namespace, name, error.message)

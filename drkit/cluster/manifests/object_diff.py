@@ -1,4 +1,4 @@
-"""Compare two manifest exports field by field, with secrets redacted."""
+"""Compare two manifest exports field by field, showing only public values."""
 
 from __future__ import annotations
 
@@ -8,19 +8,16 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from drkit.cluster.kube.api import Object, Resource
+from drkit.common.disclosure.hidden_values import HIDDEN, show_on_request
+from drkit.common.disclosure.object_values import is_public_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 
 ADDED, REMOVED, CHANGED = "added", "removed", "changed"
-REDACTED: Final = "(secret)"
 MAX_VALUE_LENGTH: Final = 80
 _ABSENT: Final = object()
-_SECRET_KEY: Final = re.compile(r"passw|secret|token|credential|private.?key|api.?key", re.IGNORECASE)
-_REFERENCE_SUFFIXES: Final = ("Name", "Ref")
-_SECRET_DATA_FIELDS: Final = frozenset({".data", ".stringData"})
-_LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _PLAIN_KEY: Final = re.compile(r"[A-Za-z0-9_-]+\Z")
 
 TypedObject = tuple[Resource, Object]
@@ -64,7 +61,7 @@ def diff_objects(old: Iterable[TypedObject], new: Iterable[TypedObject]) -> tupl
         if previous is None:
             changes.append(ObjectChange(*key, ADDED))
         else:
-            fields = _diff_fields(json.loads(previous), obj, is_secret=key[0] == "secrets")
+            fields = _diff_fields(json.loads(previous), obj)
             if fields:
                 changes.append(ObjectChange(*key, CHANGED, fields))
     changes += [ObjectChange(*key, REMOVED) for key in before]
@@ -77,19 +74,18 @@ def _key(kind: Resource, obj: Object) -> tuple[str, str, str]:
     return kind_name, str(metadata.get("namespace", "")), str(metadata.get("name", ""))
 
 
-def _diff_fields(old: Object, new: Object, *, is_secret: bool) -> tuple[FieldChange, ...]:
+def _diff_fields(old: Object, new: Object) -> tuple[FieldChange, ...]:
     changes: list[FieldChange] = []
     for path, before, after in _diff_leaves(old, new, ()):
         if path != (".apiVersion",):
-            hidden = _may_be_secret(path, is_secret=is_secret)
             change = ADDED if before is _ABSENT else REMOVED if after is _ABSENT else CHANGED
-            values = (_format_value(value, hidden=hidden) for value in (before, after))
+            values = (_format_value(path, value) for value in (before, after))
             changes.append(FieldChange("".join(path).removeprefix("."), change, *values))
     return tuple(changes)
 
 
 def _diff_leaves(old: Any, new: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
-    """Yield the differing leaves. Added and removed subtrees are expanded too, so that secrets are redacted."""
+    """Yield the differing leaves. Added and removed subtrees are expanded too, because only leaves are shown."""
     children = _children(old, new)
     if children is None:
         if type(old) is not type(new) or old != new:
@@ -128,19 +124,11 @@ def _have_unique_names(value: Sequence[Any]) -> bool:
     return len(names) == len(value) == len(set(map(str, names))) and all(isinstance(name, str) for name in names)
 
 
-def _may_be_secret(path: Sequence[str], *, is_secret: bool) -> bool:
-    if is_secret and path[0] in _SECRET_DATA_FIELDS:
-        return True
-    # This annotation contains a copy of the Secret's data.
-    if is_secret and _LAST_APPLIED in path[-1]:
-        return True
-    return any(_SECRET_KEY.search(part) and not part.endswith(_REFERENCE_SUFFIXES) for part in path)
-
-
-def _format_value(value: Any, *, hidden: bool) -> str:
+def _format_value(path: Sequence[str], value: Any) -> str:
     if value is _ABSENT:
         return ""
-    if hidden:
-        return REDACTED
     text = json.dumps(value, ensure_ascii=False)
+    keys = [part.removeprefix(".") for part in path if part.startswith((".", '["'))]
+    if not is_public_value(keys, value):
+        return show_on_request(f"{''.join(path)}: {text}", HIDDEN)
     return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from drkit.common import process
+from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, read_tar
 from drkit.postgres.connection import Dsn
@@ -175,7 +176,9 @@ class ScratchSeed:
             process.pause(0.05)
         lines = _read_log(log, max(0, log.stat().st_size - _LOG_BYTES)).splitlines()
         reason = "\n".join(line for line in lines if "the database system is" not in line and "DETAIL" not in line)
-        raise VerificationFailed(f"PostgreSQL could not recover the base backup\n{process.tail(reason)}")
+        raise VerificationFailed(
+            f"PostgreSQL could not recover the base backup\n{process.tail(public_messages(reason))}"
+        )
 
 
 def _read_log(log: Path, offset: int) -> str:

@@ -151,7 +151,7 @@ class DatabaseRestore:
 def _on_refusal(call: StepCall, plan: RestorePlan) -> Callable[[RefusedObject], None] | None:
     if plan.request.strict:
         return None
-    return lambda item: call.partial(item.what, reason=item.reason, retry=item.statement)
+    return lambda item: call.partial(item.what, reason=item.reason, retry=item.retry)
 
 
 def _load(
@@ -160,7 +160,7 @@ def _load(
     result = load_and_verify.load_dump(database, origin, sessions=sessions, resumed=call.is_retry, strict=strict)
     _warn(call, database, result.warnings)
     for item in result.refused:
-        call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.statement)
+        call.partial(f"{item.what} in {database.destination.database}", reason=item.reason, retry=item.retry)
     return {"missing_data": [list(item) for item in result.missing.items()]} if result.missing else {}
 
 

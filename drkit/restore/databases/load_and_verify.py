@@ -14,7 +14,7 @@ from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFaile
 from drkit.common.text_format import first_lines
 from drkit.points.archive_reader import open_stored_dump
 from drkit.postgres import background_jobs, fingerprints, roles, system_catalog
-from drkit.postgres.load_dump import DumpLoad, LoadResult, RefusedObject, hide_credentials
+from drkit.postgres.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.postgres.programs import client_major
 from drkit.postgres.source_settings import owner_settings, set_statement
 from drkit.postgres.sql_session import (
@@ -110,7 +110,7 @@ def create_roles(
                 statements = roles.missing_role_statements(script, _list_roles(session), names)
                 reasons = _try_statements(session, statements)
             refused = [
-                RefusedObject(what="a role definition", reason=reason, statement=f"{hide_credentials(statement)};")
+                RefusedObject(what="a role definition", reason=reason, statement=f"{statement};")
                 for statement, reason in reasons.items()
             ]
             _require_complete(server, refused, strict=on_refusal is None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,7 +9,15 @@ from typing import TYPE_CHECKING
 from drkit.common import state
 from drkit.common.html import TimeAxis, html_document, html_figures, html_list, html_table
 from drkit.common.redaction import mask
-from drkit.common.text_format import escape_html, format_age, format_duration, format_size, format_table, printable
+from drkit.common.text_format import (
+    escape_html,
+    format_age,
+    format_duration,
+    format_size,
+    format_table,
+    printable,
+    printable_json,
+)
 from drkit.points import archive_names
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
 
@@ -387,7 +394,7 @@ def report_path(report: RestoreReport) -> Path:
 def save_report(report: RestoreReport) -> Path:
     """Write or replace the report in all three formats, readable only by the owner. Return the HTML path."""
     path = report_path(report)
-    serialized = json.dumps(report.as_json(), indent=2, ensure_ascii=False)
+    serialized = printable_json(report.as_json())
     state.write_durably(path.with_suffix(".json"), mask(serialized) + "\n")
     state.write_durably(path.with_suffix(".txt"), mask("\n".join(format_report(report))) + "\n")
     state.write_durably(path, mask(render_html(report)))

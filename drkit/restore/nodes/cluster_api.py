@@ -232,7 +232,7 @@ def _resume_once(api: KubeApi, resumed: list[str]) -> list[RefusedWorkload]:
                 if error.status not in api_errors.DENIALS and _WEBHOOK_DOWN not in error.server_message:
                     raise
                 argv = ["kubectl", "patch", "-n", namespace, f"{kind.plural}.{kind.group}", name, "--type=merge", "-p"]
-                command, reason = shlex.join([*argv, json.dumps(patch)]), api_errors.describe_error(error)
+                command, reason = shlex.join([*argv, json.dumps(patch)]), error.reason
                 refused.append(RefusedWorkload(name=_describe(kind, workload), reason=reason, command=command))
     return refused
 

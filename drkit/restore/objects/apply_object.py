@@ -146,7 +146,7 @@ class ObjectApplier:
             live = get_if_exists(self.api, path) if self.live_index.may_exist(entry) else None
             return self._apply_or_replace(entry, path, desired, live)
         except KubeRefused as error:
-            raise ApplyRejected(api_errors.describe_error(error), transient=api_errors.is_transient(error)) from None
+            raise ApplyRejected(error.reason, transient=api_errors.is_transient(error)) from None
         except ValueError:
             raise ApplyRejected("invalid object name", transient=False) from None
         except RecursionError:

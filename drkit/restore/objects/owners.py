@@ -93,7 +93,7 @@ def restore_owner_references(api: KubeApi, dependents: Sequence[Dependent], *, s
             try:
                 problem = _restore_one(api, kinds, dependent)
             except KubeRefused as error:
-                problem = _Problem(reason=api_errors.describe_error(error), transient=api_errors.is_transient(error))
+                problem = _Problem(reason=error.reason, transient=api_errors.is_transient(error))
             except ValueError:
                 problem = _Problem(reason="invalid name", transient=False)
             if problem and problem.transient and time.monotonic() < deadline:

@@ -81,13 +81,17 @@ def test_diff_shows_changed_fields_and_masks_secrets(site: ClusterSite) -> None:
     replace(site, kinds, "old", None)
     site.api.add(CONFIG_MAPS, config_map("new"))
     replace(site, SECRETS.path, "key", {"metadata": {"name": "key", "namespace": "shop"}, "data": {"key": "bmV3"}})
-    replace(site, NODES.path, "w1", node("w1", "b"))
+    moved = node("w1", "b")
+    moved["metadata"]["annotations"] = {"k3s.io/node-env": "key"}
+    replace(site, NODES.path, "w1", moved)
     replace(site, NODES.path, "w2", None)
     assert changes(site, old, site.backup(topology=True)) == [
-        ("manifests", "configmaps shop/hours data.sunday", "changed", '"closed"', '"open"'),
+        ("manifests", "configmaps shop/hours data.sunday", "changed", "<hidden>", "<hidden>"),
         ("manifests", "configmaps shop/new", "added", None, None),
         ("manifests", "configmaps shop/old", "removed", None, None),
-        ("manifests", "secrets shop/key data.key", "changed", "(secret)", "(secret)"),
+        ("manifests", "secrets shop/key data.key", "changed", "<hidden>", "<hidden>"),
+        ("topology", "nodes[w1] annotations", "removed", {}, None),
+        ("topology", "nodes[w1] annotations.k3s.io/node-env", "added", None, "<hidden>"),
         ("topology", "nodes[w1] labels.zone", "changed", "a", "b"),
         ("topology", "nodes[w2]", "removed", None, None),
     ]

@@ -51,7 +51,7 @@ def test_restore_command_sees_only_a_complete_and_intact_dump(pod: CommandPod, t
     assert pod.result == {"unverified": entry.name}
 
 
-@pytest.mark.parametrize(("script", "message"), [("echo half; echo broken >&2; exit 7", "broken"), (":", "is empty")])
+@pytest.mark.parametrize(("script", "message"), [("echo half; echo Killed >&2; exit 7", "Killed"), (":", "is empty")])
 def test_failed_or_silent_command_fails_the_backup(pod: CommandPod, script: str, message: str) -> None:
     with pytest.raises(SourceFailed, match=message):
         pod.back_up(commands={"backup": ["sh", "-c", script], "restore": ["cat"]})
@@ -70,12 +70,12 @@ def test_refused_claim_or_workload_does_not_stop_the_restore(
 
 
 def test_failed_load_stops_the_restore_unless_the_loss_is_accepted(pod: CommandPod) -> None:
-    entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo refused >&2; false"]})
+    entry = pod.back_up(commands={"backup": ["echo"], "restore": ["sh", "-c", "echo Access denied >&2; false"]})
     for is_retry in (False, True):
-        with pytest.raises(RestoreFailed, match="refused"):
+        with pytest.raises(RestoreFailed, match="Access denied"):
             pod.restore(entry, MANIFESTS, is_retry=is_retry, accept_data_loss=not is_retry)
-    assert "refused" in pod.restore(entry, MANIFESTS, is_retry=True, accept_data_loss=True)[0]
-    assert "refused" in pod.restore(entry)[0]  # a running cluster has no clients that wait
+    assert "Access denied" in pod.restore(entry, MANIFESTS, is_retry=True, accept_data_loss=True)[0]
+    assert "Access denied" in pod.restore(entry)[0]  # a running cluster has no clients that wait
 
 
 def back_up_rows(pod: CommandPod, path: Path, rows: int) -> SourceEntry:

@@ -4,6 +4,6 @@ create function export() returns int language plpgsql as $$ begin
   if (table public.switch) then raise 'could not write report' using hint = 'try later'; end if; return 1; end $$;
 create materialized view report as select export();
 update switch set fails = true;
--- REFUSED: materialized view data public.report: could not write report
+-- REFUSED: materialized view data public.report: a function raised the error
 -- WARNING: materialized view public.report: not compared
 -- REPAIR: update switch set fails = false

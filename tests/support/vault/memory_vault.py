@@ -41,6 +41,7 @@ class MemoryVault:
     def __init__(self, name: str = "databases") -> None:
         self.name = name
         self.identity = f"memory-{name}"
+        self.cache_key = hashlib.sha256(name.encode()).digest()
         self._entries: dict[str, _Entry] | None = None
 
     def create(self) -> bool:

@@ -12,12 +12,12 @@ from drkit.cluster.manifests.dry_run import dry_run_objects
 from drkit.cluster.manifests.object_diff import (
     ADDED,
     CHANGED,
-    REDACTED,
     REMOVED,
     FieldChange,
     ObjectChange,
     diff_objects,
 )
+from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.common.errors import KubeUnreachable
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
 
@@ -42,7 +42,7 @@ def test_added_removed_and_changed_objects_are_reported() -> None:
     old = [_object(CONFIG_MAPS, "a", data={"x": "1"}), _object(CONFIG_MAPS, "b"), _object(DEPLOYMENTS, "c")]
     new = [_object(DEPLOYMENTS, "c"), _object(CONFIG_MAPS, "b", "two"), _object(CONFIG_MAPS, "a", data={"x": "2"})]
     assert diff_objects(old, new) == (
-        ObjectChange("configmaps", "one", "a", CHANGED, (FieldChange("data.x", CHANGED, '"1"', '"2"'),)),
+        ObjectChange("configmaps", "one", "a", CHANGED, (FieldChange("data.x", CHANGED, HIDDEN, HIDDEN),)),
         ObjectChange("configmaps", "one", "b", REMOVED),
         ObjectChange("configmaps", "two", "b", ADDED),
     )
@@ -55,28 +55,28 @@ def test_different_api_version_is_not_a_change() -> None:
 
 
 def test_field_paths_use_item_names_or_indexes() -> None:
-    old = {"spec": {"containers": [{"name": "web", "image": "a:1"}, {"name": "side"}], "args": ["x", "y"]}}
-    new = {"spec": {"containers": [{"name": "side"}, {"name": "web", "image": "a:2"}], "args": ["x", "z", "w"]}}
+    old = {"spec": {"containers": [{"name": "web", "image": "a:1"}, {"name": "side"}], "verbs": ["x", "y"]}}
+    new = {"spec": {"containers": [{"name": "side"}, {"name": "web", "image": "a:2"}], "verbs": ["x", "z", "w"]}}
     assert _fields(old, new) == [
         ("spec.containers[name=web].image", CHANGED, '"a:1"', '"a:2"'),
-        ("spec.args[1]", CHANGED, '"y"', '"z"'),
-        ("spec.args[2]", ADDED, "", '"w"'),
+        ("spec.verbs[1]", CHANGED, '"y"', '"z"'),
+        ("spec.verbs[2]", ADDED, "", '"w"'),
     ]
     labels = _fields({"metadata": {"labels": {"a.b/c": "1"}}}, {"metadata": {"labels": {}}})
     assert labels == [('metadata.labels["a.b/c"]', REMOVED, '"1"', "")]
 
 
 def test_type_change_is_a_change() -> None:
-    assert _fields({"a": 1, "b": "1", "c": None}, {"a": True, "b": 1, "c": {}}) == [
-        ("a", CHANGED, "1", "true"),
-        ("b", CHANGED, '"1"', "1"),
+    assert _fields({"size": 1, "port": "1", "c": None}, {"size": True, "port": 1, "c": {}}) == [
+        ("size", CHANGED, "1", "true"),
+        ("port", CHANGED, '"1"', "1"),
         ("c", CHANGED, "null", "{}"),
     ]
-    assert _fields({"a": {"b": 1}}, {"a": [1]}) == [("a", CHANGED, '{"b": 1}', "[1]")]
+    assert _fields({"a": {"b": 1}}, {"a": [1]}) == [("a", CHANGED, HIDDEN, HIDDEN)]
 
 
 def test_long_values_are_shortened() -> None:
-    ((_, _, before, after),) = _fields({"data": "x" * 5000}, {"data": "short"})
+    ((_, _, before, after),) = _fields({"image": "x" * 5000}, {"image": "short"})
     assert len(before) == 80
     assert before.endswith("…")
     assert after == '"short"'
@@ -93,7 +93,7 @@ def test_secret_values_are_never_shown(secret: str) -> None:
     for fields in changes:
         assert fields
         assert secret not in str(fields)
-    assert ("data.a", CHANGED, REDACTED, REDACTED) in changes[0]
+    assert ("data.a", CHANGED, HIDDEN, HIDDEN) in changes[0]
     assert _fields({"spec": {"secretName": "a"}}, {"spec": {"secretName": "b"}})[0][3] == '"b"'
 
 

@@ -224,8 +224,8 @@ def test_chart_values_are_compared_by_field_with_secrets_hidden() -> None:
     )
     assert drift is not None
     assert [(field.path, field.after) for field in drift.fields] == [
-        ("spec.valuesContent.a.b", "2"),
-        ("spec.valuesContent.a.password", "(secret)"),
+        ("spec.valuesContent.a.b", "<hidden>"),
+        ("spec.valuesContent.a.password", "<hidden>"),
         ("spec.valuesContent.c", ""),
     ]
     assert compute_drift(CHART_CONFIGS, config("a: ["), config("a: [[")) is not None

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from borg.helpers import prune_split  # type: ignore[import-untyped]  # Borg has no types
+from borg.helpers import prune_split
 from hypothesis import given
 from hypothesis import strategies as st
 

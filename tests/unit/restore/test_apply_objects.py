@@ -215,19 +215,6 @@ def refused(field: str, message: str, status: int = 422) -> KubeRefused:
     return KubeRefused(status, "the API answered", "", "said", (StatusCause("FieldValueInvalid", field, message),))
 
 
-@pytest.mark.parametrize(
-    ("message", "expected"),
-    [
-        ('Invalid value: "secret: text": field is immutable', "spec: field is immutable"),
-        ("Forbidden: spec is immutable\n- secret\n+ secret", "spec: Forbidden: spec is immutable"),
-        ("Required value: name it", "spec: Required value: name it"),
-        ("Too long: may not be more than 3 bytes", "spec: Too long: may not be more than 3 bytes"),
-    ],
-)
-def test_rejected_values_are_removed_from_error_messages(message: str, expected: str) -> None:
-    assert api_errors.describe_error(refused("spec", message)) == expected
-
-
 def test_immutable_field_error_is_narrowed_to_the_differing_fields() -> None:
     live = {"spec": {"a": 1, "b": {"c": "x"}, "extra": 1}, "metadata": {"name": "a"}}
     desired = {"spec": {"a": 1, "b": {"c": "y"}}, "metadata": {"name": "a", "labels": {"x": "y"}}}

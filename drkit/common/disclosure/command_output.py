@@ -1,0 +1,31 @@
+"""The error output of a command source, which may quote its arguments, its environment or rows in any form."""
+
+from __future__ import annotations
+
+import re
+
+from drkit.common.disclosure.hidden_values import HIDDEN, SHOW_VARIABLE, SYSTEM_ERRORS, show_on_request
+
+_OWN_PREFIX = "drkit: "
+"""Marks the messages of drkit's scripts."""
+_KNOWN_PHRASES = (
+    SYSTEM_ERRORS,
+    r"not found|syntax error|Killed",
+    # MariaDB and MySQL
+    r"ERROR \d{4} \(\w{5}\)(?: at line \d+)?|[Ee]rror:? \d{4}|Access denied|Can't connect|Lost connection|gone away",
+    r"Duplicate entry|Unknown (?:database|collation|column|storage engine)|doesn't exist|already exists|is full",
+    # Redis, MongoDB and SQLite
+    r"NOAUTH|WRONGPASS|NOPERM|LOADING|unknown command|Authentication failed|Unauthorized|duplicate key",
+    r"database is locked|disk image is malformed|not a database|unable to open database|readonly database",
+)
+_KNOWN = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)")
+
+
+def public_command_output(output: str) -> str:
+    """Return drkit's own lines, and of all others only the known error codes and phrases."""
+    lines = output.splitlines()
+    public = [line.removeprefix(_OWN_PREFIX) for line in lines if line.startswith(_OWN_PREFIX)]
+    if others := [line for line in lines if not line.startswith(_OWN_PREFIX)]:
+        phrases = dict.fromkeys(_KNOWN.findall("\n".join(others)))
+        public.append(f"its output: {', '.join([*phrases, HIDDEN])} (set {SHOW_VARIABLE}=1 to see all of it)")
+    return show_on_request(output, "\n".join(public))

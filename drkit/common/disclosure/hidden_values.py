@@ -1,0 +1,24 @@
+"""The mark for a hidden value, and the switch that shows the original to the user."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import sys
+
+from drkit.common.redaction import mask
+from drkit.common.text_format import printable_lines
+
+HIDDEN = "<hidden>"
+"""Not valid SQL, so that a statement with hidden values cannot be run by mistake."""
+SHOW_VARIABLE = "DRKIT_SHOW_VALUES"
+SYSTEM_ERRORS = "|".join(re.escape(text) for text in sorted(map(os.strerror, errno.errorcode), reverse=True))
+"""A pattern for texts such as "No space left on device"."""
+
+
+def show_on_request(original: str, public: str) -> str:
+    """Return ``public``. If the user has set the switch, print ``original`` to stderr, bypassing drkit's logs."""
+    if original != public and os.environ.get(SHOW_VARIABLE) == "1":
+        sys.stderr.write(f"with values: {printable_lines(mask(original))}\n")
+    return public

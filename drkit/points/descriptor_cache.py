@@ -1,0 +1,41 @@
+"""The local cache of descriptors. It is encrypted, because descriptors hold settings, comments and commands."""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING
+
+from cryptography.fernet import Fernet, InvalidToken
+
+from drkit.common import state
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.vault.vault import Vault
+
+
+def write(vault: Vault, archive_id: str, text: bytes) -> None:
+    """Cache the content of a descriptor's archive."""
+    state.write_durably(_file(archive_id), _cipher(vault).encrypt(text).decode())
+
+
+def read(vault: Vault, archive_id: str) -> bytes:
+    """Return the cached text, or nothing if it is missing, damaged or was cached under another passphrase."""
+    try:
+        return _cipher(vault).decrypt(_file(archive_id).read_bytes())
+    except (FileNotFoundError, InvalidToken):
+        return b""
+
+
+def remove(archive_id: str) -> None:
+    """Remove an archive's entry, if it has one."""
+    _file(archive_id).unlink(missing_ok=True)
+
+
+def _cipher(vault: Vault) -> Fernet:
+    return Fernet(base64.urlsafe_b64encode(vault.cache_key))
+
+
+def _file(archive_id: str) -> Path:
+    return state.cache_dir() / "descriptors" / archive_id
