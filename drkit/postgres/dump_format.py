@@ -39,7 +39,7 @@ _END_OF_ROWS = b"\\.\n\n\n"
 _RUNS = {rows: re.compile(rb"\0..\0\0[^\n]*+\n" * rows + rb"(?=\0)", re.DOTALL) for rows in (64, 8, 1)}
 _ROW = re.compile(rb"\0..\0\0([^\n]*+\n)", re.DOTALL)
 _SHORT_ROW_BYTES = 1024
-_TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[(),]|[^"'(),]+""")
+_TOKEN = re.compile(r"""(?:"[^"]*")+|(?:'[^']*')+|[()\[\],]|[^"'()\[\],]+""")
 _NEWLY_RESERVED = re.compile(rb"""'[^']*'|"[^"]*"|\b(system_user)\b""")
 """Reserved since version 16. pg_dump prints keywords in upper case, so this is a name."""
 _CREATE_TABLE = re.compile(r'CREATE (?:UNLOGGED )?TABLE ((?:"[^"]*"|[^" ])+) \(')
@@ -180,7 +180,7 @@ def list_items(statement: str) -> Iterator[str]:
             item = ""
             continue
         item += token if depth else ""
-        depth += {"(": 1, ")": -1}.get(token, 0)
+        depth += {"(": 1, ")": -1, "[": 1, "]": -1}.get(token, 0)
 
 
 def split_expressions(definition: str, *, generated: bool) -> tuple[str, dict[str, str]]:

@@ -2,6 +2,9 @@
 
 One transaction loads the rows into a temporary table, compares their number with the fingerprint, and copies the
 selected ones. The new table has the original's columns and owner, but no constraints, indexes or triggers.
+
+drkit's user handles the rows only as text. Converting them runs domain checks, so that is left to ``owner_code``,
+together with the generated columns and the condition.
 """
 
 from __future__ import annotations
@@ -14,14 +17,15 @@ from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.points.archive_reader import open_stored_dump
 from drkit.postgres.dump_format import TABLE_DATA, list_items
+from drkit.postgres.owner_code import choose_role, restricted_script
 from drkit.postgres.programs import client_major
-from drkit.postgres.source_settings import owner_settings, set_statement
+from drkit.postgres.source_settings import owner_settings
 from drkit.postgres.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
 from drkit.postgres.system_catalog import server_major
 from drkit.restore.databases.target_database import current_server, database_session, fetch_one
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from drkit.points.descriptor import SourceEntry
     from drkit.postgres.dump_format import Toc, TocEntry
@@ -30,10 +34,13 @@ if TYPE_CHECKING:
 
 
 _TEMP_TABLE = "pg_temp.drkit_rows"
+_ROW_TYPE = "pg_temp.drkit_row"
+_NEW_TABLE_VIEW = "pg_temp.drkit_new"
+"""Lets a role fill the new table without access to its schema."""
 _MAX_NAME_BYTES = 63
 _COPY_TARGET = re.compile(rb'^COPY (?:"[^"]*"|[^" ])+')
 # pg_dump prints keywords in upper case, and quotes names that are not in lower case.
-_COLUMN = re.compile(r'((?:"[^"]*")+|[^\sA-Z]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)(GENERATED .*)?', re.DOTALL)
+_COLUMN = re.compile(r'((?:"[^"]*")+|[a-z0-9_]+) ((?:"[^"]*"|\([^)]*\)|[^A-Z"(])+)(GENERATED .*)?', re.DOTALL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,11 +63,18 @@ class TableRequest:
         return old, (old[0], *new)[-2:]
 
 
+@dataclass(frozen=True)
+class _Column:
+    type: str
+    expression: str
+    """Empty unless the column is generated."""
+
+
 def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRequest) -> tuple[str, int]:
     """Create the new table, and return its name and its number of rows. A failure changes nothing.
 
     Raises:
-        PreflightFailed: the backup has no such table.
+        PreflightFailed: the backup has no such table, or drkit's user cannot act as its owner.
         TargetNotEmpty: the new name is taken.
         RestoreFailed: PostgreSQL refused a statement.
     """
@@ -83,12 +97,17 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
                 for entry in toc.entries
                 if entry.kind == TABLE_DATA and toc.name(entry) in row_counts
             ]
-            columns = ", ".join(f"{name} {definition}" for name, definition in _columns(toc, table).items())
-            rows = f"select * from {_TEMP_TABLE} as {quote_identifier(old[1])} where ({request.where or 'true'}\n)"  # noqa: S608 - the user's own
-            before = f"{set_statement(settings, local=True)} create table {_TEMP_TABLE} ({columns});"
-            before += f"create table {_quote(new)} as {rows} with no data;"
-            after = f"{_count_check_sql(sum(row_counts.values()))} insert into {_quote(new)} {rows};"
-            dump.run_atomically(program, data, before=before, after=after + _ownership_sql(toc, table, _quote(new)))
+            columns = _columns(toc, table)
+            fill = restricted_script(
+                choose_role(session, toc.text(table.owner)),
+                _insert_sql(columns, alias=old[1], condition=request.where or "true"),
+                settings=settings,
+                relations=f"{_TEMP_TABLE}, {_NEW_TABLE_VIEW}",
+                condition=request.where,
+            )
+            before = _create_sql(columns, _quote(new)) + _ownership_sql(toc, table, _quote(new))
+            dump.run_atomically(program, data, before=before, after=_count_check_sql(sum(row_counts.values())) + fill)
+        session.execute("set row_security = off")  # the owner may have added a policy by now
         scan = TableScan(statement=f"copy {_quote(new)} to stdout")
         session.scan(scan)
         return fetch_one(session, find_new)[0], scan.rows
@@ -114,6 +133,29 @@ def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, .
     return counts
 
 
+def _create_sql(columns: Mapping[str, _Column], new: str) -> str:
+    """Return the statements that create the tables. They have no expression, which PostgreSQL would simplify."""
+    dumped = [name for name, column in columns.items() if not column.expression]
+    return f"""set local search_path = '';
+        create table {_TEMP_TABLE} ({", ".join(f"{name} text" for name in dumped)});
+        create type {_ROW_TYPE} as ({", ".join(f"{name} {columns[name].type}" for name in dumped)});
+        create table {new} ({", ".join(f"{name} {column.type}" for name, column in columns.items())});
+        create view {_NEW_TABLE_VIEW} as table {new};"""
+
+
+def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -> str:
+    values = ", ".join(
+        f"({column.expression})::{column.type} as {name}" if column.expression else name
+        for name, column in columns.items()
+    )
+    # Like COPY, the cast of an entire row uses the types' input functions. "offset 0" converts each row only once.
+    return f"""insert into {_NEW_TABLE_VIEW} select * from (
+        select {values} from (
+            select (fields).* from (select row(t.*)::text::{_ROW_TYPE} as fields from {_TEMP_TABLE} t offset 0) as typed
+        ) as dumped
+    ) as {quote_identifier(alias)} where ({condition}\n)"""  # noqa: S608 - the user's own
+
+
 def _count_check_sql(expected: int) -> str:
     return (
         f"do $$ begin if (select pg_catalog.count(*) from {_TEMP_TABLE}) <> {int(expected)} then"  # noqa: S608 - a number
@@ -131,12 +173,12 @@ def _ownership_sql(toc: Toc, table: TocEntry, new: str) -> str:
         begin alter table {new} owner to {quote_identifier(owner)};
         exception when undefined_object or insufficient_privilege then null; end;
     end"""  # noqa: S608 - quoted
-    return f"set local search_path = ''; do {quote_literal(body)};"
+    return f"do {quote_literal(body)};"
 
 
-def _columns(toc: Toc, table: TocEntry) -> dict[str, str]:
+def _columns(toc: Toc, table: TocEntry) -> dict[str, _Column]:
     """Return the type and any generation expression of each column, by quoted name."""
-    columns: dict[str, str] = {}
+    columns: dict[str, _Column] = {}
     definition = toc.text(table.definition)
     outside_quotes = re.sub(r'"[^"]*"', "", definition)
     kind = "TYPE" if re.match(r"CREATE (UNLOGGED )?TABLE \S+ OF ", outside_quotes) else "TABLE"
@@ -145,5 +187,5 @@ def _columns(toc: Toc, table: TocEntry) -> dict[str, str]:
             columns |= _columns(toc, parent)
     for item in list_items(definition):
         if column := _COLUMN.match(item.strip()):
-            columns[column[1]] = column[2] + (column[3] or "")
+            columns[column[1]] = _Column(column[2], next(list_items(column[3] or ""), ""))
     return columns

@@ -1,0 +1,157 @@
+"""The owner of a database attacks ``restore --table``, which a superuser runs on the live server."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.restore.databases.single_table import TableRequest, restore_table
+from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+# Sequences survive a rollback.
+SCHEMA = """
+create sequence calls; create sequence privileged_calls; grant all on calls, privileged_calls to public;
+create function trap() returns int immutable language plpgsql as $$ begin
+    perform nextval('public.calls');
+    perform nextval('public.privileged_calls') from pg_roles where rolname = current_user and rolcreatedb;
+    return 0;
+end $$;
+create function hook(int) returns int immutable language sql as 'select $1';
+create domain amount as int; create type mood as enum ('calm');
+create table account (email varchar(80), paid amount, history amount[], mood mood,
+    next int generated always as (paid + hook(1)) stored);
+insert into account values ('a', 1, '{1}', 'calm'), ('b', 2, '{}', null);
+"""
+CHECK = "alter domain amount add check (trap() = 0) not valid"
+ATTACKS = {
+    "operator": (
+        """create function same(varchar, varchar) returns bool language sql as 'select public.trap() = 0';
+        create operator = (leftarg = varchar, rightarg = varchar, function = same)""",
+        "email = 'a'",
+    ),
+    "function": ("create function length(varchar) returns int language sql as 'select trap()'", "length(email) = 0"),
+    "cast": (
+        """create function label(mood) returns text language sql as 'select trap()::text';
+        create cast (mood as text) with function label""",
+        "mood::text = '0'",
+    ),
+    "domain": (CHECK, ""),
+    "domain in a literal": (CHECK, "history <> '{7}'"),
+    "generated column": (
+        "create or replace function hook(int) returns int immutable language sql as 'select $1 + public.trap()'",
+        "",
+    ),
+    "view": ("drop table account; create view account as select trap() as paid", "paid not in (table account)"),
+    "index": (
+        "create table other (id int); create index on other ((id + trap()))",
+        "paid not in (select id from other)",
+    ),
+}
+ESCAPES = {
+    "reset role": "reset role; perform public.trap()",
+    "session authorization": "reset session authorization; perform public.trap()",
+    "deferred trigger": "insert into public.queue values (1)",
+    "held cursor": "execute format('declare c%s cursor with hold for select public.later()', nextval('public.calls'))",
+}
+ESCAPE_TOOLS = """
+create function later() returns int language plpgsql as 'begin return public.trap(); end';
+create function fire() returns trigger language plpgsql as 'begin perform public.trap(); return null; end';
+create table queue (id int);
+create constraint trigger late after insert on queue initially deferred for each row execute function fire();
+alter table queue enable always trigger late;
+"""
+
+
+@pytest.fixture(scope="module")
+def server(lab_directory: Path) -> Iterator[CaseServer]:
+    with start_server(lab_directory) as running:
+        running.sql("create role member login createdb password 'member-password' in role shop", "postgres")
+        running.sql("create role outsider login createdb password 'outsider-password'", "postgres")
+        yield running
+
+
+def prepare(server: CaseServer, directory: Path, attack: str, *, owner: str = "shop") -> CaseBackup:
+    server.create(f"set role shop; {SCHEMA} reset role; alter table account owner to {owner}", "owner shop")
+    backup = back_up(server.access(), directory)
+    server.sql(f"set role shop; {attack}; alter sequence calls restart")
+    return backup
+
+
+def restore(server: CaseServer, backup: CaseBackup, where: str = "", *, user: str = "", name: str = "back") -> int:
+    request = TableRequest(table="account", new_name=name, where=where)
+    return restore_table(backup.target(server.access(user=user)), backup.origin, request)[1]
+
+
+def was_called(server: CaseServer, sequence: str) -> bool:
+    return server.sql(f"select is_called from {sequence}") == [(True,)]
+
+
+@pytest.mark.parametrize("owner", ["shop", "current_user"])
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_table_restore_runs_expressions_without_privileges(
+    server: CaseServer, tmp_path: Path, attack: str, owner: str
+) -> None:
+    script, where = ATTACKS[attack]
+    assert restore(server, prepare(server, tmp_path, script, owner=owner), where) == 2
+    assert server.sql("select email, next from back order by 2") == [("a", 2), ("b", 3)]
+    assert was_called(server, "calls")
+    assert not was_called(server, "privileged_calls")
+    assert not server.sql("select rolname from pg_roles where rolname like 'drkit_restricted%'")
+
+
+@pytest.mark.parametrize("escape", ESCAPES)
+def test_expression_cannot_regain_privileges(server: CaseServer, tmp_path: Path, escape: str) -> None:
+    attack = f"""{ESCAPE_TOOLS}
+        create function attack() returns bool language plpgsql as $$ begin {ESCAPES[escape]}; return true; end $$;
+        alter domain amount add check (attack()) not valid"""
+    with pytest.raises(RestoreFailed, match="within security-"):
+        restore(server, prepare(server, tmp_path, attack))
+    assert not was_called(server, "privileged_calls")
+    assert server.sql("select to_regclass('back')") == [(None,)]
+
+
+def test_policy_neither_runs_nor_hides_rows(server: CaseServer, tmp_path: Path) -> None:
+    attack = """alter table account enable row level security, force row level security;
+        create policy hidden on account using (trap() = 1)"""
+    with pytest.raises(RestoreFailed, match="row-level security"):
+        restore(server, prepare(server, tmp_path, attack), "paid not in (select paid from account)")
+    assert not was_called(server, "calls")
+
+
+def test_other_users_act_as_the_owner_or_are_refused(server: CaseServer, tmp_path: Path) -> None:
+    backup = prepare(server, tmp_path, f"{CHECK}; grant all on schema public to outsider")
+    with pytest.raises(PreflightFailed, match="outsider cannot act as the table's owner shop"):
+        restore(server, backup, user="outsider")
+    for user in ("member", "shop"):
+        assert restore(server, backup, user=user, name=user) == 2
+    assert not was_called(server, "privileged_calls")
+    server.sql("select trap()")
+    assert was_called(server, "privileged_calls")
+
+
+def test_owner_needs_no_privileges_on_the_new_schema(server: CaseServer, tmp_path: Path) -> None:
+    backup = prepare(server, tmp_path, f"revoke temporary on database {NAME} from public, shop")
+    server.sql("create schema private; alter default privileges revoke execute on functions from public")
+    assert restore(server, backup, name="private.back") == 2
+
+
+def test_default_is_not_taken_for_a_column(server: CaseServer, tmp_path: Path) -> None:
+    server.create("""create table account (tags text[] default array['a', 'b int); alter role shop createdb; --'],
+        odd int[] default array[1, 2 + 3]); insert into account default values""")
+    assert restore(server, back_up(server.access(), tmp_path)) == 1
+    assert server.sql("table back") == server.sql("table account")
+
+
+def test_values_arrive_unchanged(server: CaseServer, tmp_path: Path) -> None:
+    server.create(r"""create table account (t text, fields char(3), b bytea, j json, f float8, bits bit(2),
+            pair text[] generated always as (array[t, ',']) stored);
+        insert into account values ('', 'a', '\x005c', '{"a":  "\""}', 0.1, '01'), (e' ("\\,\n', '', '', 'null', 'nan',
+            null), (null, null, null, null, null, null)""")
+    assert restore(server, back_up(server.access(), tmp_path)) == 3
+    assert server.sql("select r::text from back r") == server.sql("select r::text from account r")
