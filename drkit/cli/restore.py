@@ -103,7 +103,10 @@ def restore(
         bool, typer.Option("--accept-incomplete", help="Continue even if sources, WAL or extensions are missing.")
     ] = False,
     accept_data_loss: Annotated[
-        bool, typer.Option("--accept-data-loss", help="Start workloads with empty volumes if there is no backup.")
+        bool,
+        typer.Option(
+            "--accept-data-loss", help="Start workloads without their data, or overwrite data that cannot be saved."
+        ),
     ] = False,
     strict: Annotated[
         bool, typer.Option("--strict", help="Restore a database completely or not at all, instead of exiting with 3.")

@@ -217,6 +217,13 @@ def list_volume_files(vault: Vault, source: SourceEntry, paths: Sequence[str]) -
     """
     with open_checked(vault, source) as reader:
         files = volume_archive.index_archive(reader)
+    return select_volume_files(files, source, paths)
+
+
+def select_volume_files(
+    files: Mapping[str, VolumeFile], source: SourceEntry, paths: Sequence[str]
+) -> dict[str, VolumeFile]:
+    """Return the entries at or below the paths, and their parent directories, or raise ``NoSuchPoint``."""
     for path in paths:
         if path not in files:
             raise NoSuchPoint(

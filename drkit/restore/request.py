@@ -33,7 +33,7 @@ class RestoreRequest:
         namespaces: pairs of old and new namespace names.
         expires: the expiry time of a rehearsal (RFC 3339, UTC); empty for a real restore.
         accept_incomplete: continue without missing sources or extensions, and with dumps if the WAL is unusable.
-        accept_data_loss: start workloads even if their volumes have no backup.
+        accept_data_loss: start workloads even if their volumes have no backup; overwrite data that cannot be saved.
         strict: fail if PostgreSQL refuses any object of a database. Resuming with ``accept_incomplete`` lifts it.
     """
 

@@ -8,7 +8,7 @@ volumes that shared a node stay together.
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -19,13 +19,12 @@ from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exist
 from drkit.cluster.nodes import inventory, volume_archive
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.cluster.nodes.volume_archive import printable_name
 from drkit.cluster.volume_claims import ClaimAccess, VolumeDirectory
 from drkit.common import process
 from drkit.common.config.sections import CommandSourceConfig, Server
-from drkit.common.errors import RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.text_format import join_truncated, printable
-from drkit.points.archive_reader import ArchiveSubset, ChecksumReader, list_volume_files, open_checked, stream_archive
+from drkit.points.archive_reader import ChecksumReader, open_checked, stream_archive
 from drkit.restore.blocked_data import CONTINUE_HINT, may_omit_data, refusal_lookup
 from drkit.restore.context import retry_command
 from drkit.restore.engine.executor import StepAction
@@ -37,14 +36,14 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
+from drkit.restore.volume_merge import format_names, merge_files
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator
 
-    from drkit.cluster.commands.workload_pod import WorkloadPod
+    from drkit.cluster.commands.workload_pod import SavePolicy, WorkloadPod
     from drkit.cluster.kube.api import KubeApi, KubeClient, Object
     from drkit.cluster.nodes.node import Node
-    from drkit.cluster.nodes.volume_archive import VolumeFile
     from drkit.cluster.volume_claims import Claim
     from drkit.points.descriptor import SourceEntry
     from drkit.restore.context import RestoreContext
@@ -52,7 +51,6 @@ if TYPE_CHECKING:
     from drkit.restore.engine.step_graph import RestorePlan
     from drkit.restore.nodes.cluster_api import AdminApi
     from drkit.restore.nodes.server_access import TargetMachines
-    from drkit.vault.vault import Vault
 
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
@@ -63,9 +61,6 @@ _BIND_SECONDS = 600.0
 _POLL_SECONDS = 1.0
 _BLOCK_BYTES = 256 * 1024
 _BLOCKING_TAINT_EFFECTS = frozenset({"NoSchedule", "NoExecute"})
-
-
-_MAX_LISTED_FILES = 5
 
 
 _START_SECONDS = 600.0
@@ -275,86 +270,6 @@ def _claim_path(claim: Claim) -> str:
     return f"/api/v1/namespaces/{claim[0]}/persistentvolumeclaims/{claim[1]}"
 
 
-def merge_files(
-    directory: VolumeDirectory, vault: Vault, source: SourceEntry, paths: Sequence[str], *, prefer: str
-) -> tuple[int, list[str]]:
-    """Restore and verify the files under the paths. Idempotent, and deletes no other file.
-
-    The volume may be in use, so the files are unpacked in a staging directory and then renamed into place.
-
-    Args:
-        prefer: the value of ``--volumes``, which decides whether differing files are overwritten.
-
-    Returns:
-        The number of restored files, and the names of the remaining entries that differ from the backup.
-
-    Raises:
-        TargetNotEmpty: see ``select_writes``.
-        VerificationFailed: the archive is damaged, or a restored file differs from it.
-    """
-    node, path = directory.node, directory.path
-    command = volume_archive.subset_command(path, paths)
-    expected = list_volume_files(vault, source, paths)
-    current = volume_archive.read_from_node(node, command, volume_archive.index_archive)
-    writes = select_writes(expected, current, prefer=prefer)
-    try:
-        if writes:
-            subset = ArchiveSubset(vault, source, {".": expected["."], **writes})
-            node.pipe(volume_archive.stage_command(path), subset.blocks(), size=subset.size)
-            # Renaming a new directory moves its contents too.
-            roots = [name for name in writes if volume_archive.parents(name)[0] not in writes]
-            names = "".join(f"{name}\0" for name in roots).encode("utf-8", "surrogateescape")
-            node.pipe(volume_archive.publish_command(path, subset.link_targets), [names], size=len(names))
-    finally:
-        with suppress(SourceFailed):  # backups skip the staging directory, and the next attempt removes it
-            node.pipe(volume_archive.unstage_command(path), (), size=0)
-    actual = volume_archive.read_from_node(node, command, volume_archive.index_archive)
-    directory.require_mounted()
-    if mismatched := [name for name, file in writes.items() if not _matches(file, actual.get(name))]:
-        raise VerificationFailed(
-            f"{source.name}: restored files differ from the backup: {format_names(mismatched)}",
-            "stop the application that changes them, then restore again with --volumes backup",
-        )
-    others = [name for name, file in actual.items() if not _matches(file, expected.get(name))]
-    return sum(not file.is_directory for file in writes.values()), others
-
-
-def select_writes(
-    expected: Mapping[str, VolumeFile], current: Mapping[str, VolumeFile], *, prefer: str
-) -> dict[str, VolumeFile]:
-    """Return the entries to write.
-
-    Raises:
-        TargetNotEmpty: files differ and the user has not chosen a side, or only one side is a directory.
-    """
-    writes = {name: file for name, file in expected.items() if not _matches(file, current.get(name))}
-    conflicts = [name for name in writes if name in current]
-    if type_changes := [name for name in conflicts if writes[name].is_directory or current[name].is_directory]:
-        raise TargetNotEmpty(
-            f"a directory in only one of the volume and the backup: {format_names(type_changes)}; nothing was changed",
-            "rename these entries in the volume, then restore again",
-        )
-    if prefer == KEEP_EXISTING:
-        # SQLite would replay an old log into the newer database, and corrupt it.
-        logs = {name + suffix for name in conflicts for suffix in ("-wal", "-shm", "-journal")}
-        return {name: file for name, file in writes.items() if name not in current and name not in logs}
-    if conflicts and prefer != FROM_BACKUP:
-        raise TargetNotEmpty(
-            f"files exist and differ from the backup: {format_names(conflicts)}; nothing was changed",
-            "restore again with --volumes backup to overwrite them, or with --volumes existing to keep them",
-        )
-    return writes
-
-
-def _matches(file: VolumeFile, other: VolumeFile | None) -> bool:
-    return other is not None and (other.digest == file.digest or (file.is_directory and other.is_directory))
-
-
-def format_names(names: Iterable[str]) -> str:
-    """Format the first few file names for a message."""
-    return join_truncated([printable_name(name) for name in names], _MAX_LISTED_FILES)
-
-
 class CommandSteps:
     """The action that loads the dump of a command source into its workload, and compares the record counts."""
 
@@ -380,7 +295,7 @@ class CommandSteps:
                 raise RestoreFailed(f"{source.name}: {error.message}", CONTINUE_HINT) from error
             if refused:
                 retry = f"stop its clients, restore the refused object, then: {retry}"
-            call.partial(source.name, reason=error.message, retry=retry)
+            call.partial(source.name, reason="; ".join(error.message.splitlines()), retry=retry)
             return {}
 
     def _load_and_compare(self, call: StepCall, source: SourceEntry, retry: str) -> dict[str, Any]:
@@ -388,32 +303,21 @@ class CommandSteps:
         is_new = plan.mode != PARTIAL or bool(plan.request.objects)
         pod = _start_workload(api, entry, source.details["claims"], call) if is_new else find_workload_pod(api, entry)
         _require_own_storage(pod, plan)
-        pod.load(
+        save = _save_policy(pod, plan)
+        with pod.replace_data(
             lambda write: stream_archive(self._context.vaults[source.vault], source, write, call.task),
             size=source.size,
-            has_oplog=source.details["oplog"],
-        )
-        if entry.commands:
-            call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
-            return {UNVERIFIED: source.name}
-        actual = pod.count()
-        missing = [
-            f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
-            for table, count in source.details["counts"].items()
-            if actual.get(table, -1) < count
-        ]
-        if missing and (pod.preset.exact or source.details["counts"].keys() - actual.keys()):
-            if not any(actual.values()):
-                raise SourceFailed(f"empty after the load: {join_truncated(missing, _MAX_LISTED_TABLES)}")
-            call.partial(source.name, reason=join_truncated(missing, _MAX_LISTED_TABLES), retry=retry)
-        elif missing:
-            call.warn(f"{source.name}: {join_truncated(missing, _MAX_LISTED_TABLES)}; the rest may have expired")
+            details=source.details,
+            save=save,
+        ) as warnings:
+            for warning in warnings:
+                call.warn(f"{source.name}: {printable(warning)}")
+            result = _compare_counts(pod, call, source, retry=retry, allow_partial=save != "required")
         if is_new and entry.path and pod.claims():
             # The application started on an empty database, and may have cached what it found.
             path = f"/api/v1/namespaces/{entry.namespace}/pods/{fields.name(pod.pod)}"
             api.delete(path, uid=pod.pod["metadata"]["uid"])
-        outcome = {UNVERIFIED: source.name} if missing else {COMPARED: [f"counts of {pod.preset.unit}"]}
-        return {pod.preset.unit: sum(actual.values()), **outcome}
+        return result
 
     def _source_config(self, call: StepCall, source: SourceEntry) -> CommandSourceConfig:
         """Prefer the configured entry to the recorded one, so that the user can correct a restore command."""
@@ -424,9 +328,46 @@ class CommandSteps:
         return entry.model_copy(update={"workload": call.step.details_as(DumpDetails).workload})
 
 
+def _save_policy(pod: WorkloadPod, plan: RestorePlan) -> SavePolicy:
+    if _is_original(pod, plan):
+        return "optional" if plan.request.accept_data_loss else "required"
+    # A new workload has no data, unless it got a volume that outlived the old cluster.
+    return "optional" if plan.mode == PARTIAL or plan.request.volumes == FROM_BACKUP else "never"
+
+
+def _is_original(pod: WorkloadPod, plan: RestorePlan) -> bool:
+    return plan.mode == PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values()
+
+
+def _compare_counts(
+    pod: WorkloadPod, call: StepCall, source: SourceEntry, *, retry: str, allow_partial: bool
+) -> dict[str, Any]:
+    """Return the step's result, or raise ``SourceFailed`` if the loaded data must not be kept."""
+    if pod.entry.commands:
+        call.warn(f"{source.name}: the restore command succeeded, but drkit cannot verify its result")
+        return {UNVERIFIED: source.name}
+    actual = pod.count()
+    missing = [
+        f"{printable(table)} has {actual.get(table, 'none')} of {count} {pod.preset.unit}"
+        for table, count in source.details["counts"].items()
+        if actual.get(table, -1) < count
+    ]
+    listed = join_truncated(missing, _MAX_LISTED_TABLES)
+    if missing and (pod.preset.exact or source.details["counts"].keys() - actual.keys()):
+        if not any(actual.values()):
+            raise SourceFailed(f"empty after the load: {listed}")
+        if not allow_partial:
+            raise SourceFailed(f"after the load, {listed} (--accept-data-loss keeps such a result)")
+        call.partial(source.name, reason=listed, retry=retry)
+    elif missing:
+        call.warn(f"{source.name}: {listed}; the rest may have expired")
+    outcome = {UNVERIFIED: source.name} if missing else {COMPARED: [f"counts of {pod.preset.unit}"]}
+    return {pod.preset.unit: sum(actual.values()), **outcome}
+
+
 def _require_own_storage(pod: WorkloadPod, plan: RestorePlan) -> None:
     """Keep a copy of a workload from overwriting the original's data, which is newer and may be in use."""
-    if plan.mode == PARTIAL and pod.entry.namespace not in dict(plan.request.namespaces).values():
+    if _is_original(pod, plan):
         return  # the user has confirmed that the original is overwritten
     shared = _NETWORK_STORAGE | {"hostPath"} if plan.mode == PARTIAL else _NETWORK_STORAGE
     for volume in fields.items(pod.pod, "spec", "volumes"):

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-pytestmark = pytest.mark.slow
+    from drkit.points.descriptor import SourceEntry
 
 
 PASSWORD = """p'a"s $w#rd"""
@@ -37,6 +38,8 @@ MARIADB = (
     *("mariadb-server-core", "mariadb-server", "mariadb-client-core", "mariadb-client"),
     *("liburing2", "libpmem1", "libndctl6", "libdaxctl1", "libnuma1", "libkmod2", "libncurses6", "libedit2", "libaio1"),
 )
+FILE_TOOLS = ("sleep", "mkfifo", "chmod", "mv", "sync", "sed")
+REVERTED = "the previous data is in place"
 SHOP = r"""
 CREATE DATABASE `my shop` CHARACTER SET utf8mb4; USE `my shop`;
 CREATE TABLE orders (id INT PRIMARY KEY, note LONGTEXT, data BLOB, twice INT AS (id * 2));
@@ -79,6 +82,13 @@ def assert_truncation_is_detected(pod: CommandPod, preset: str) -> None:
         dump = b"".join(iter(lambda: reader.read(1 << 20), b""))
     with pytest.raises(VerificationFailed):
         count_records(preset, io.BytesIO(dump[: len(dump) // 2]))
+
+
+def fail_verification(pod: CommandPod, entry: SourceEntry) -> None:
+    counts = {**entry.details["counts"], "shop.lost": 1}
+    (reason,) = pod.restore(replace(entry, details={**entry.details, "counts": counts}))
+    assert "shop.lost has none of 1" in reason
+    assert reason.endswith(REVERTED), reason
 
 
 @contextmanager
@@ -126,6 +136,65 @@ def test_sql(pod: CommandPod, tmp_path: Path, preset: str) -> None:
             assert pod.run(*root, "my shop", stdin="INSERT INTO orders (id) VALUES (4); SELECT * FROM `log (1)`") == "4"
 
 
+@pytest.mark.parametrize("preset", ["mariadb", "mysql"])
+def test_sql_server_keeps_its_data_if_the_load_fails(pod: CommandPod, tmp_path: Path, preset: str) -> None:
+    def sql(script: str) -> str:
+        return pod.run(preset, "-uroot", f"-p{PASSWORD}", "--default-character-set=utf8mb4", "-N", stdin=script)
+
+    require_keys = "SET GLOBAL " + ("sql_require_primary_key" if preset == "mysql" else "innodb_force_primary_key")
+    state = """SHOW DATABASES; USE `my shop`; SELECT * FROM recent; CALL total(); SELECT twice(2), @@max_allowed_packet,
+        @@log_bin_trust_function_creators; SELECT trigger_name FROM information_schema.triggers ORDER BY 1;
+        SELECT MD5(body) FROM files; SELECT * FROM other.exact WHERE n = 1234567;
+        /*M! SELECT id FROM versions FOR SYSTEM_TIME ALL */"""
+    pod.env["MYSQL_ROOT_PASSWORD"] = PASSWORD
+    with sql_server(pod, preset, tmp_path / "data"):
+        sql(f"{SHOP} CREATE DATABASE `dropped``since`")
+        entry = pod.back_up(preset=preset)
+        sql("""DROP DATABASE `dropped``since`; USE `my shop`; DELETE FROM orders WHERE id = 2;
+            CREATE TABLE files (id INT PRIMARY KEY, body LONGBLOB); INSERT INTO files VALUES (1, REPEAT('x', 900000));
+            CREATE DATABASE other; CREATE TABLE other.exact (n FLOAT); INSERT INTO other.exact VALUES (1234567);
+            CREATE TABLE old (id INT); CREATE VIEW broken AS SELECT id FROM old; DROP TABLE old;
+            /*M! CREATE TABLE versions (id INT PRIMARY KEY) WITH SYSTEM VERSIONING */;
+            /*M! INSERT INTO versions VALUES (1) */; /*M! UPDATE versions SET id = 2 */;
+            SET GLOBAL log_bin_trust_function_creators = 1; CREATE FUNCTION twice(n INT) RETURNS INT RETURN n * 2;
+            SET GLOBAL log_bin_trust_function_creators = 0, GLOBAL max_allowed_packet = 1048576""")
+        before = sql(state)
+        fail_verification(pod, entry)
+        assert sql(state) == before
+
+        sql(f"{require_keys} = ON")  # now the server would refuse one of its own tables
+        assert "cannot save the live data" in pod.restore(entry)[0]
+        assert sql(state) == before
+
+        sql("ALTER TABLE `my shop`.`log (1)` ADD PRIMARY KEY (id)")
+        (reason,) = pod.restore(entry)
+        assert ("ERROR 3750" if preset == "mysql" else "ERROR 1173") in reason
+        assert REVERTED in reason
+        assert sql(state) == before
+
+        sql(f"{require_keys} = OFF")
+        assert not pod.restore(entry)
+        assert sql("CALL `my shop`.total()") == "3"
+    assert not list(tmp_path.rglob("drkit-saved*"))
+
+
+@pytest.mark.parametrize("disabled", ["CONFIG", "REPLICAOF"])
+def test_hardened_redis_keeps_its_data(pod: CommandPod, tmp_path: Path, disabled: str) -> None:
+    use_programs(pod, ensure_conda_environment("redis-7.4", ["redis-server 7.4.*"]))
+    port = pod.env["REDIS_PORT_NUMBER"] = str(free_port())
+    options = ["--bind", "127.0.0.1", "--port", port, "--dir", str(tmp_path), "--repl-diskless-sync-delay", "0"]
+    with server(pod, "Ready to", "redis-server", *options, "--masterauth", "other", "--rename-command", disabled, ""):
+        pod.run("redis-cli", "-p", port, "set", "a", "1")
+        entry = pod.back_up(preset="redis")
+        pod.run("redis-cli", "-p", port, "set", "a", "10")
+        if disabled == "CONFIG":
+            fail_verification(pod, entry)
+        else:
+            assert "unknown command" in pod.restore(entry)[0]
+        assert pod.run("redis-cli", "-p", port, "incr", "a") == "11"
+    assert not list(tmp_path.rglob("drkit-saved*"))
+
+
 @pytest.mark.parametrize(("preset", "version"), [("redis", "7.4"), ("valkey", "9.0")])
 def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: str) -> None:
     use_programs(pod, ensure_conda_environment(f"{preset}-{version}", [f"{preset}-server {version}.*"]))
@@ -141,6 +210,8 @@ def test_key_value_store(pod: CommandPod, tmp_path: Path, preset: str, version: 
     start += ["--appendonly", "yes", *(["--masterauth", PASSWORD] if preset == "redis" else [])]
     with server(pod, *start):
         pod.run(*cli, "set", "stale", "1")
+        fail_verification(pod, entry)
+        assert pod.run(*cli, "keys", "*") == "stale"
         assert not pod.restore(entry, MANIFESTS)
         assert pod.run(*cli, "set", "writable", "1") == "OK"
     with server(pod, *start):
@@ -218,6 +289,9 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
         for _ in range(2):
             assert not pod.restore(entry, MANIFESTS)
             assert pod.run("mongoexport", *login, "--sort={_id:1}") == before
+        pod.run("mongoimport", *login, "--drop", stdin='{"_id":"newer"}')
+        fail_verification(pod, entry)
+        assert pod.run("mongoexport", *login) == '{"_id":"newer"}'
         pod.run("mongodump", *login[:-1], f"--out={tmp_path}/out")
         assert "filename_1_uploadDate_1" in (tmp_path / "out/shop/fs.files.metadata.json").read_text()
     assert not pod.warnings
@@ -225,7 +299,7 @@ def test_mongodb(pod: CommandPod, tmp_path: Path, replica_set: bool) -> None:
 
 @pytest.mark.parametrize("tool", ["sqlite3", "python3"])
 def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Path, tool: str) -> None:
-    programs = {name: shutil.which(name) for name in ("sh", "cat", "rm", "mktemp", "head", "wc")}
+    programs = {name: shutil.which(name) for name in (*FILE_TOOLS, "sh", "cat", "rm", "mktemp", "head", "wc")}
     programs[tool] = (
         sys.executable if tool == "python3" else f"{ensure_conda_environment('sqlite-3', ['sqlite 3.*'])}/bin/sqlite3"
     )
@@ -253,5 +327,7 @@ def test_sqlite_is_consistent_while_it_is_written(pod: CommandPod, tmp_path: Pat
         assert counts["a"] == counts["b"] >= 100
         assert_truncation_is_detected(pod, "sqlite")
         app.executescript("DROP TABLE a")
+        fail_verification(pod, entry)
+        assert app.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall() == [("b",)]
         assert not pod.restore(entry)
         assert app.execute("SELECT count(*) FROM a").fetchone() == (counts["a"],)

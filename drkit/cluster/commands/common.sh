@@ -1,13 +1,17 @@
-# Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $work/dump).
+# Precedes each preset. A preset defines probe, backup (to stdout) and restore (from $dump).
 # probe fails if the database is not ready. A preset may also define undo, which cleans up on every exit.
+# replace.sh calls save (to stdout) before restore, and revert (from $dump) after a failure, unless $unchanged is set.
 set -ef
 work=
 undo() { :; }
-trap 'status=$?; trap "" TERM PIPE; undo >/dev/null 2>&1 || :; rm -rf "$work" || :; exit "$status"' EXIT
-trap 'trap "" TERM; exit 143' TERM PIPE URG
+clean_up() { undo >/dev/null 2>&1 || :; }
+conclude() { :; }
+trap 'status=$?; trap "" TERM PIPE URG; clean_up; conclude; rm -rf "$work" || :; exit "$status"' EXIT
+exit_on_signals() { trap 'trap "" TERM; exit 143' TERM PIPE URG; }
+exit_on_signals
 
 # drkit shows only the lines of stderr that start with "drkit: ". They must not quote the output of a client.
-fail() { printf 'drkit: %s\n' "$1" >&2; exit 1; }
+fail() { printf 'drkit: %s\n' "$1" >&2; clean_up; exit 1; }
 
 # Create the temporary directory $work.
 # /dev/shm is small, but writable even if the root file system is read-only.
@@ -36,16 +40,9 @@ first_variable() {
     done
 }
 
-# drkit withholds the last bytes until the checksum matches, so a dump of the right size is intact.
-receive() {
-    scratch
-    head -c "$1" >"$work/dump" || fail "no room for $1 bytes in $work: mount an emptyDir at /tmp"
-    [ "$(wc -c <"$work/dump")" -eq "$1" ] || fail "the dump arrived incomplete"
-    shift
-    restore "$@" >&2 </dev/null
-}
-
 # The defaults run the user's own commands.
 probe() { first_program "$1" >/dev/null; }
 backup() { "$@" </dev/null; }
-restore() { "$@" <"$work/dump"; }
+restore() { "$@" <"$dump" 3>&- 9>&-; }
+save() { backup_live; }
+revert() { restore "$@"; }

@@ -21,7 +21,7 @@ backup() {
     connect mongodump --archive "$@"
 }
 
-load() { connect mongorestore --archive="$work/dump" --stopOnError "$@"; }
+load() { connect mongorestore --archive="$dump" --stopOnError --bypassDocumentValidation "$@"; }
 
 # Replacing the user that is logged in ends its session before the indexes and the oplog are restored. So existing users
 # are kept; but --oplogReplay allows no filter, and then they are replaced in a session of their own first.
@@ -33,4 +33,20 @@ restore() {
         load --drop --nsExclude='admin.system.*'
         load --nsInclude='admin.system.*'
     fi
+}
+
+# The first line selects the databases that the load changes. A revert leaves the others alone.
+save() {
+    [ "$1" != --oplogReplay ] || shift
+    printf '%s\n' "$*"
+    connect mongodump --archive
+}
+
+revert() {
+    read -r databases <"$dump"
+    tail -n +2 "$dump" >"$work/copy"
+    dump=$work/copy
+    # shellcheck disable=SC2086 # the name of a database has no spaces
+    [ -z "$databases" ] || load --drop --nsExclude='admin.system.*' $databases
+    load --drop --nsInclude='admin.system.*' || probe
 }

@@ -37,18 +37,91 @@ accounts() {
     show "SELECT CONCAT('SHOW GRANTS FOR ', $account) $from"
 }
 
-backup() {
-    mariadb=$(sql -e "SELECT VERSION() LIKE '%MariaDB%'")
-    databases=$(sql -e "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT LIKE '%lost+found'
-        AND schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema') ORDER BY 1")
-    set -- --opt --single-transaction --routines --events --hex-blob --add-drop-database --max-allowed-packet=1G
-    [ "$mariadb" = 1 ] || set -- "$@" --set-gtid-purged=OFF
-    IFS='
+# Lists have one name per line.
+IFS='
 '
-    # shellcheck disable=SC2086 # one name per line
-    [ -z "$databases" ] || connect "$dumper" "$@" --databases -- $databases
+staging=drkit_unverified
+
+list_databases() {
+    sql -e "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT LIKE '%lost+found'
+        AND schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema', '$staging') ORDER BY 1"
+}
+
+detect_flavor() { mariadb=$(sql -e "SELECT VERSION() LIKE '%MariaDB%'"); }
+
+dump_tables() {
+    [ "$mariadb" = 1 ] || set -- --set-gtid-purged=OFF "$@"
+    connect "$dumper" --opt --single-transaction --hex-blob --max-allowed-packet=1G "$@"
+}
+
+dump_databases() {
+    # shellcheck disable=SC2086
+    [ -z "$databases" ] || dump_tables --routines --events --add-drop-database "$@" --databases -- $databases
+}
+
+backup() {
+    detect_flavor
+    databases=$(list_databases)
+    dump_databases
     accounts
     echo '-- end of dump'
 }
 
-restore() { sql --max-allowed-packet=1G <"$work/dump"; }
+# A server may hold data that its present settings would refuse. These two cannot be set for a session.
+lift_limits() {
+    [ -s "$work/limits" ] || sql -e "SELECT CONCAT('SET GLOBAL max_allowed_packet = ', @@GLOBAL.max_allowed_packet,
+        ', GLOBAL log_bin_trust_function_creators = ', @@log_bin_trust_function_creators + 0)" >"$work/limits"
+    sql -e 'SET GLOBAL max_allowed_packet = 1073741824, GLOBAL log_bin_trust_function_creators = 1'
+}
+
+undo() {
+    [ -s "$work/limits" ] || return 0
+    sql <"$work/limits"
+    sql -e "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging"
+}
+
+# Print only the errors: the client also prints each failed statement, with its rows. With --force it reports success.
+load() {
+    lenient='SET innodb_strict_mode = 0 /*M! , check_constraint_checks = 0, max_statement_time = 0 */'
+    exit_status=0
+    sql --max-allowed-packet=1G --init-command="$lenient" "$@" 2>"$work/log" || exit_status=$?
+    if grep -a -m 3 '^ERROR' "$work/log" >&2; then exit 1; fi
+    [ "$exit_status" = 0 ] || { tail -n 1 "$work/log" >&2; exit 1; }
+}
+
+restore() { lift_limits; load <"$dump"; }
+revert() { lift_limits; load --force <"$dump"; }
+
+# Show that the server accepts the live tables of a database again, and has room for them.
+check_reloadable() {
+    tables=$(sql --database="$1" -e "SELECT table_name FROM information_schema.tables
+        WHERE table_schema = DATABASE() AND table_type <> 'VIEW'")
+    [ "$tables" ] || return 0
+    {
+        echo "SET sql_log_bin = 0; DROP DATABASE IF EXISTS $staging; CREATE DATABASE $staging;"
+        echo "USE $staging;"
+        # shellcheck disable=SC2086
+        dump_tables --skip-triggers $history -- "$1" $tables || echo "; SIGNAL SQLSTATE '45000';"
+    } | load >/dev/null
+}
+
+# Save the databases that the dump replaces. A revert also drops those that the dump adds.
+save() {
+    detect_flavor
+    lift_limits
+    replaced=$(LC_ALL=C sed -n 's/^USE `\(\([^`]\|``\)*\)`;$/\1/p' "$dump")
+    replaced=$(printf '%s\n' "$replaced" | grep -aivx -e mysql -e sys) || [ $? = 1 ] # a routine can imitate that line
+    printf '%s\n' "$replaced" | sed 's/``/`/g' >"$work/replaced"
+    list_databases >"$work/existing"
+    databases=$(grep -aiFx -f "$work/replaced" "$work/existing") || [ $? = 1 ]
+    history=$("$dumper" --help | grep -o -m 1 -e --dump-history) || :
+    for database in $databases; do check_reloadable "$database"; done
+    broken_views=$(sql -e "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name)
+        FROM information_schema.tables WHERE table_type = 'VIEW' AND (table_comment <> 'VIEW'
+            OR (table_schema, table_name) NOT IN (SELECT table_schema, table_name FROM information_schema.columns))")
+    echo 'SET foreign_key_checks = 0;'
+    for database in $replaced; do printf 'DROP DATABASE IF EXISTS `%s`;\n' "$database"; done
+    # shellcheck disable=SC2086
+    dump_databases $history $broken_views
+    accounts
+}

@@ -53,7 +53,8 @@ class Preset:
 
     def command(self, function: str, *arguments: str) -> list[str]:
         """Return the command that calls a function of the preset's script."""
-        files = [resources.files(__package__) / f"{name}.sh" for name in ("common", self.name) if name]
+        names = ["common", self.name, "replace" if function == "replace" else ""]
+        files = [resources.files(__package__) / f"{name}.sh" for name in names if name]
         lines = [line for file in files for line in file.read_text(encoding="utf-8").splitlines()]
         script = "\n".join(line for line in lines if line and not line.lstrip().startswith("#"))  # it travels in a URL
         return ["sh", "-c", f'{script}\n"$@"', "drkit", function, *arguments]

@@ -1,5 +1,6 @@
 # An SQLite database, through the online backup API, which respects the application's locks and its write-ahead log.
 tool=$(first_program sqlite3 python3)
+read_schema='SELECT count(*) FROM sqlite_master'
 
 copy_with_python() {
     "$tool" -c 'import sqlite3, sys
@@ -17,15 +18,57 @@ backup() {
     scratch
     case $tool in
     # Without the read transaction, each write of the application would restart the copy.
-    */sqlite3) "$tool" -bail "$1" '.timeout 60000' 'BEGIN; SELECT count(*) FROM sqlite_master' ".backup '$work/dump'" >/dev/null ;;
-    *) copy_with_python "$1" "$work/dump" ;;
+    */sqlite3) "$tool" -bail "$1" '.timeout 60000' "BEGIN; $read_schema" ".backup '$work/snapshot'" >/dev/null ;;
+    *) copy_with_python "$1" "$work/snapshot" ;;
     esac
-    cat "$work/dump"
+    cat "$work/snapshot"
+    rm "$work/snapshot"
 }
 
+is_damaged() {
+    [ -s "$1" ] || return 1
+    message=$(case $tool in
+        (*/sqlite3) "$tool" "$1" "$read_schema" ;;
+        (*) "$tool" -c 'import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])' "$1" "$read_schema" ;;
+    esac 2>&1)
+    case $message in *'file is not a database'* | *'disk image is malformed'*) ;; *) return 1 ;; esac
+}
+
+# Copy a database with its logs, and remove those that only the destination has.
+copy_files() {
+    rm -f "$2-wal" "$2-shm" "$2-journal"
+    for suffix in '' -wal -journal; do
+        [ ! -e "$1$suffix" ] || cp -p "$1$suffix" "$2$suffix"
+    done
+}
+
+# The file keeps its owner and mode.
+empty() { rm -f "$1-wal" "$1-shm" "$1-journal"; : >"$1"; }
+
+# The copy is one transaction, so its failure changes nothing.
 restore() {
+    unchanged=yes
+    if is_damaged "$1"; then
+        copy_files "$1" "$1.drkit-damaged"
+        warn "$1 was damaged, and is kept as $1.drkit-damaged"
+        unchanged=
+        empty "$1"
+    fi
     case $tool in
-    */sqlite3) "$tool" -bail "$1" '.timeout 60000' ".restore '$work/dump'" ;;
-    *) copy_with_python "$work/dump" "$1" ;;
+    */sqlite3) "$tool" -bail "$1" '.timeout 60000' ".restore '$dump'" ;;
+    *) copy_with_python "$dump" "$1" ;;
+    esac
+    unchanged=
+}
+
+save() {
+    if [ ! -s "$1" ]; then echo empty; elif is_damaged "$1"; then echo damaged; else backup "$1"; fi
+}
+
+revert() {
+    case $(head -c 7 "$dump") in
+    empty) empty "$1" ;;
+    damaged) is_damaged "$1" || copy_files "$1.drkit-damaged" "$1" ;;
+    *) restore "$1" ;;
     esac
 }

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
+import shlex
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from drkit.cluster.commands import presets
 from drkit.cluster.commands.presets import PRESETS, preset_for_image
@@ -15,7 +17,7 @@ from drkit.cluster.kube.api import list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.cluster.volume_claims import pod_claims
 from drkit.common.disclosure.command_output import public_command_output
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.streams import PipeReader, TeeReader, background_stream
 
 if TYPE_CHECKING:
@@ -30,6 +32,10 @@ if TYPE_CHECKING:
 
 
 _BLOCK = 256 * 1024
+_LOADED = b"\nloaded\n"
+
+SavePolicy = Literal["required", "optional", "never"]
+"""Whether the live data is saved before a load. With ``optional``, the load starts even if that fails."""
 
 
 def find_workload_pod(api: KubeClient, entry: CommandSourceConfig) -> WorkloadPod:
@@ -98,6 +104,9 @@ class WorkloadPod:
 
     def data_volumes(self) -> set[str]:
         """Return the names of the pod's volumes that may hold the dumped data."""
+        return {mount["name"] for mount in (*self._data_mounts(), *fields.items(self.container, "volumeDevices"))}
+
+    def _data_mounts(self) -> list[Object]:
         mounts = [mount for mount in fields.items(self.container, "volumeMounts") if not mount.get("readOnly")]
         if self.entry.path:
             enclosing = [
@@ -107,7 +116,7 @@ class WorkloadPod:
         elif self.preset.is_server:
             data = [mount for mount in mounts if mount["mountPath"].startswith(("/var/lib/m", "/data", "/bitnami"))]
             mounts = data or mounts
-        return {mount["name"] for mount in (*mounts, *fields.items(self.container, "volumeDevices"))}
+        return mounts
 
     def claims(self) -> list[str]:
         """Return the names of the claims that may hold the dumped data."""
@@ -156,11 +165,15 @@ class WorkloadPod:
             stream.finish()
             return dict(stream.details()["counts"])
 
-    def load(self, send: Callable[[Write], None], *, size: int, has_oplog: bool) -> None:
-        """Restore the dump that ``send`` writes. Nothing changes until all of it has arrived."""
-        arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
-        command = self.preset.command("receive", str(size), *arguments, *(["--oplogReplay"] if has_oplog else []))
-        with self._execute(terminate_on_eof(command), stdin=True) as running:
+    @contextmanager
+    def replace_data(
+        self, send: Callable[[Write], None], *, size: int, details: Mapping[str, Any], save: SavePolicy
+    ) -> Iterator[list[str]]:
+        """Load the dump that ``send`` writes, and yield warnings. Verify the result inside the block.
+
+        Unless the block completes, the pod reverts to the saved data, even if drkit is killed: see ``replace.sh``.
+        """
+        with self._execute(terminate_on_eof(self._replace_command(size, details, save)), stdin=True) as running:
             try:
                 send(running.write)
             except SourceFailed:
@@ -168,7 +181,26 @@ class WorkloadPod:
                     running.close_stdin()
                 _drain_and_finish(running)  # raises the command's own error, which is more specific
                 raise
+            warnings = _wait_until_loaded(running)
+            try:
+                yield warnings
+            except (SourceFailed, VerificationFailed) as error:
+                message = "; ".join([error.message, *_revert(running)])
+                raise SourceFailed(message, error.hint, transient=error.transient) from error
+            running.write(b"commit\n")
             _drain_and_finish(running)
+
+    def _replace_command(self, size: int, details: Mapping[str, Any], save: SavePolicy) -> list[str]:
+        arguments = self.entry.commands.restore if self.entry.commands else self._arguments()
+        if self.preset.name == "mongodb":
+            databases = sorted({f"--nsInclude={name.partition('.')[0]}.*" for name in details["counts"]})
+            arguments = ["--oplogReplay", *databases] if details["oplog"] else databases
+        # The user's commands may archive or empty any volume. SQLite's load is atomic, and its volume may be public.
+        mounts = self._data_mounts() if self.preset.is_server else []
+        claimed = (mount["mountPath"] for mount in mounts if mount["name"] in pod_claims(self.pod))
+        source_id = hashlib.sha256(self.entry.source.encode()).hexdigest()[:12]
+        quoted = shlex.join(self._arguments()), shlex.join(arguments)
+        return self.preset.command("replace", source_id, str(size), save, next(claimed, ""), *quoted)
 
     def _arguments(self) -> list[str]:
         if self.entry.commands:
@@ -183,6 +215,23 @@ def _drain_and_finish(running: PodProcess) -> bytes:
     start = _drain(running)
     _finish(running)
     return start
+
+
+def _wait_until_loaded(running: PodProcess) -> list[str]:
+    output = b"\n"
+    while not output.endswith(_LOADED):
+        block = os.read(running.fileno(), _BLOCK)
+        if not block:
+            _finish(running)
+            raise SourceFailed("the load ended without a result", "check the pod: kubectl logs")
+        output = (output + block)[-_BLOCK:]
+    return output.removesuffix(_LOADED).decode(errors="replace").split("\nwarning ")[1:]
+
+
+def _revert(running: PodProcess) -> list[str]:
+    """Wait for the revert, and return the pod's report of it, if any."""
+    running.write(b"revert\n")
+    return public_command_output(_drain_and_finish(running).decode(errors="replace").strip()).splitlines()
 
 
 def _drain(running: PodProcess | FilteredStream) -> bytes:

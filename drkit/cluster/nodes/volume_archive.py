@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shlex
 import stat
 import tarfile
 from dataclasses import dataclass, replace
@@ -38,6 +39,8 @@ _FILE_TYPES = {
     tarfile.BLKTYPE: stat.S_IFBLK,
     tarfile.FIFOTYPE: stat.S_IFIFO,
 }
+_SQLITE_HEADERS = (b"SQLite format 3\0", *map(bytes.fromhex, ("377f0682", "377f0683", "d9d505f920a163d7")))
+"""The first bytes of a database, a write-ahead log and a rollback journal (sqlite.org/fileformat.html)."""
 _Result = TypeVar("_Result")
 
 # Files that disappear or grow during the run are not errors. Sockets and host-specific SELinux labels are skipped.
@@ -75,16 +78,65 @@ _UNPACK = (
     "tar --extract --file=- --numeric-owner --same-owner --same-permissions --xattrs --xattrs-include='*' --acls"
     " --delay-directory-restore && cat >/dev/null && sync -f ."
 )
-_STAGE_SCRIPT = f"rm -rf {_STAGING} && mkdir -m 700 {_STAGING} {_STAGING}/files && cd {_STAGING}/files && {_UNPACK}"
-# The root of an empty volume also gets its owner and mode.
-_PUBLISH_SCRIPT = f"""set -e
+# The lock keeps other runs out while a script still reverts. Files that it could not revert stay in saved.*.
+_LOCK_STAGING = f"""set -e
 files={_STAGING}/files
+mkdir -p -m 700 {_STAGING}
+exec 9<{_STAGING}
+flock -w 5 9 || {{ echo "another restore is changing this volume: wait for it, then try again" >&2; exit 1; }}
+"""
+_STAGE_SCRIPT = f"{_LOCK_STAGING}rm -rf $files && mkdir -p -m 700 {_STAGING} $files && cd $files && {_UNPACK}"
+_UNSTAGE_SCRIPT = f"{_LOCK_STAGING}rm -rf $files; rmdir --ignore-fail-on-non-empty {_STAGING}"
+# A revert takes each file that has left the staging directory for a restored one.
+_CHECK_STAGED = """for change; do
+    name=$files/${change#?}
+    case $change in +*) [ -e "$name" ] || [ -L "$name" ] || { echo "$name is missing" >&2; exit 255; } ;; esac
+done"""
+# A replaced file is saved as a hard link, which needs no room, and keeps the name in place until the rename.
+_APPLY_CHANGES = """for change; do
+    name=./${change#?} copy=$saved/${change%"${change#?}"}/${change#?}
+    if [ -e "$name" ] || [ -L "$name" ]; then
+        mkdir -p "${copy%/*}" || exit 255
+        case $change in +*) ln -PT "$name" "$copy" 2>/dev/null ;; *) false ;; esac || mv -T "$name" "$copy" || exit 255
+    fi
+    case $change in +*) mv -fT "$files/$name" "$name" || exit 255 ;; esac
+done"""
+_REVERT_CHANGES = """exists() { [ -e "$1" ] || [ -L "$1" ]; }
+for change; do
+    name=./${change#?} copy=$saved/${change%"${change#?}"}/${change#?}
+    if exists "$copy"; then
+        [ "$(stat -c %i "$name" 2>/dev/null)" = "$(stat -c %i "$copy")" ] || mv -fT "$copy" "$name" || exit 255
+    elif [ "$change" != "${change#+}" ] && ! exists "$files/$name" && exists "$name"; then
+        mv -T "$name" "$files/$name" || exit 255
+    fi
+done"""
+# The list of changes stays outside the volume, which may be full. The root of an empty volume gets its owner and mode.
+_PUBLISH_SCRIPT = f"""{_LOCK_STAGING}
+size=$1; shift
+changes=$(mktemp)
+trap 'rm -f "$changes"' EXIT
+cat >"$changes"
+[ "$(wc -c <"$changes")" -eq "$size" ]
 for name; do rm -- "$files/$name"; done
 if [ -z "$({_CONTENTS} ! -path '{_STAGING}*' -print -quit)" ]; then
     chown --reference=$files . && chmod --reference=$files . || exit 1
 fi
-xargs -0 -I @ mv -fT -- $files/@ ./@
-sync -f .
+export files saved="{_STAGING}/saved.${{changes##*.}}"
+xargs -0 sh -c {shlex.quote(_CHECK_STAGED)} sh <"$changes"
+revert() {{
+    trap '' TERM PIPE HUP
+    if tac -s '' "$changes" | xargs -0 sh -c {shlex.quote(_REVERT_CHANGES)} sh; then
+        rm -rf "$saved" $files
+        echo "the previous files are in place" >&2
+    else
+        echo "the revert failed too: the previous files are in $PWD/$saved" >&2
+    fi
+    exit 1
+}}
+trap revert TERM HUP
+xargs -0 sh -c {shlex.quote(_APPLY_CHANGES)} sh <"$changes" && sync -f . || revert
+trap '' TERM HUP
+rm -rf {_STAGING}
 """
 # A running pod could replace a directory with a symlink, and make root write anywhere on the node.
 _NO_SYMLINKS_SCRIPT = r"""
@@ -125,9 +177,13 @@ def replace_command(path: str) -> list[str]:
     return [*confined, "sh", "-c", f"{_PREAMBLE}{_CONTENTS} -delete && {_UNPACK}", "sh", path]
 
 
-def subset_command(path: str, names: Sequence[str]) -> list[str]:
-    """Return the command that archives those of the names that exist, and their parent directories."""
-    ancestors = sorted({parent for name in names for parent in parents(name)})
+def subset_command(path: str, names: Sequence[str], single: Sequence[str]) -> list[str]:
+    """Return the command that archives those of the names that exist, and their parent directories.
+
+    Args:
+        single: further names, without the contents of directories.
+    """
+    ancestors = sorted({parent for name in names for parent in parents(name)}.union(single))
     directories, trees = ([name if name == "." else f"./{name}" for name in group] for group in (ancestors, names))
     return _without_symlinks(path, _ARCHIVE_SCRIPT, "--no-recursion", *directories, "--recursion", *trees)
 
@@ -137,17 +193,23 @@ def stage_command(path: str) -> list[str]:
     return _without_symlinks(path, _PREAMBLE + _STAGE_SCRIPT)
 
 
-def publish_command(path: str, discard: Sequence[str]) -> list[str]:
-    """Return the command that deletes the staged files in ``discard``, then moves the others into place.
+def staged_archive_command(path: str) -> list[str]:
+    """Return the command that writes a tar of the staged files to stdout."""
+    return _without_symlinks(path, _ARCHIVE_SCRIPT, f"--directory={_STAGING}/files", ".")
 
-    The names to move are read from stdin, NUL-terminated.
+
+def publish_command(path: str, discard: Sequence[str], *, size: int) -> list[str]:
+    """Return the command that deletes the staged files in ``discard``, then applies all changes or none.
+
+    The changes are ``size`` bytes on stdin, NUL-terminated: ``+NAME`` moves a staged entry into place, and ``-NAME``
+    removes a file.
     """
-    return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, *discard)
+    return _without_symlinks(path, _PREAMBLE + _PUBLISH_SCRIPT, str(size), *discard)
 
 
 def unstage_command(path: str) -> list[str]:
-    """Return the command that removes the staging directory."""
-    return _without_symlinks(path, f"{_PREAMBLE}rm -rf {_STAGING}")
+    """Return the command that removes the staged files."""
+    return _without_symlinks(path, _PREAMBLE + _UNSTAGE_SCRIPT)
 
 
 def _without_symlinks(path: str, script: str, *arguments: str) -> list[str]:
@@ -183,6 +245,7 @@ class VolumeFile:
         mode: type and permissions, as in ``st_mode``.
         digest: see ``VolumeListing``.
         linked: for a hard link, the entry that has the content.
+        is_sqlite: the file starts like an SQLite database or log.
     """
 
     name: str
@@ -193,6 +256,7 @@ class VolumeFile:
     start: int
     end: int
     linked: VolumeFile | None = None
+    is_sqlite: bool = False
 
     @property
     def is_directory(self) -> bool:
@@ -263,11 +327,18 @@ def _read_entries(source: TarInput) -> Iterator[tuple[tarfile.TarInfo, VolumeFil
                     raise VerificationFailed(f"the archive contains {name!r} twice")
                 names.add(name)
                 content = archive.extractfile(member) if member.isreg() else None
-                digest = _entry_digest(member, cast("BufferedReader | None", content))
+                checksum, head = _read_content(member, cast("BufferedReader", content)) if content else ("", b"")
                 mode = _FILE_TYPES.get(member.type, stat.S_IFREG) | stat.S_IMODE(member.mode)
                 start, end = end, archive.offset
                 file = VolumeFile(
-                    name=name, mode=mode, size=member.size, modified=member.mtime, digest=digest, start=start, end=end
+                    name=name,
+                    mode=mode,
+                    size=member.size,
+                    modified=member.mtime,
+                    digest=_entry_digest(member, checksum),
+                    start=start,
+                    end=end,
+                    is_sqlite=head.startswith(_SQLITE_HEADERS),
                 )
                 yield member, file
     except (tarfile.TarError, ValueError, OverflowError, EOFError) as error:
@@ -294,7 +365,7 @@ def _safe_name(member: tarfile.TarInfo) -> str:
     return relative
 
 
-def _entry_digest(member: tarfile.TarInfo, content: BufferedReader | None) -> bytes:
+def _entry_digest(member: tarfile.TarInfo, checksum: str) -> bytes:
     metadata: dict[str, Any] = {
         "type": tarfile.REGTYPE.decode() if member.isreg() else member.type.decode("ascii", "replace"),
         "mode": member.mode,
@@ -306,16 +377,19 @@ def _entry_digest(member: tarfile.TarInfo, content: BufferedReader | None) -> by
         metadata["target"] = member.linkname
     if member.ischr() or member.isblk():
         metadata["device"] = [member.devmajor, member.devminor]
-    if content is not None:
-        metadata["content"], metadata["size"] = _content_digest(member, content), member.size
+    if checksum:
+        metadata["content"], metadata["size"] = checksum, member.size
     text = json.dumps(metadata, sort_keys=True).encode("utf-8", "surrogateescape")
     return hashlib.sha256(text).digest()
 
 
-def _content_digest(member: tarfile.TarInfo, content: BufferedReader) -> str:
-    """Hash the non-zero blocks with their offsets, so that holes cost nothing and equal written zeros."""
+def _read_content(member: tarfile.TarInfo, content: BufferedReader) -> tuple[str, bytes]:
+    """Return a checksum and the first block.
+
+    Only non-zero blocks are hashed, with their offsets, so that holes cost nothing and equal written zeros.
+    """
     hasher = hashlib.sha256()
-    hashed_to = 0
+    hashed_to, head = 0, b""
     dense_map = [(0, member.size)]
     for offset, size in cast("list[tuple[int, int]]", member.sparse) if member.issparse() else dense_map:
         for position in range(max(hashed_to, offset - offset % _CHUNK_BYTES), offset + size, _CHUNK_BYTES):
@@ -324,8 +398,10 @@ def _content_digest(member: tarfile.TarInfo, content: BufferedReader) -> str:
             block = content.raw.read(_CHUNK_BYTES) or b""
             if block.strip(b"\0"):
                 hasher.update(b"%d:" % position + block)
+            if position == 0:
+                head = block
             hashed_to = position + _CHUNK_BYTES
-    return hasher.hexdigest()
+    return hasher.hexdigest(), head
 
 
 def diff_listings(before: VolumeListing, after: VolumeListing) -> list[str]:

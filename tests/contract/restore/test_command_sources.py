@@ -91,7 +91,7 @@ def test_missing_rows_show_in_shrinkage_verification_and_restore(pod: CommandPod
     assert loss.description == "orders: 100 → 2 rows, total: 100 → 2 rows"
     mismatched = replace(small, details=full.details)
     assert verify_contents(pod.vault, mismatched, None) == ContentReport(("orders: found 2, expected 100",))
-    assert pod.restore(mismatched) == ["orders has 2 of 100 rows"]
+    assert pod.restore(mismatched, accept_data_loss=True) == ["orders has 2 of 100 rows"]
 
 
 def test_suspended_application_is_started_loaded_and_restarted(pod: CommandPod, tmp_path: Path) -> None:

@@ -29,7 +29,6 @@ from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.points.signing import load_verifier
-from drkit.restore.workload_data import select_writes
 from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.support.k3s.directory_node import DirectoryNode
@@ -189,7 +188,7 @@ def test_pod_cannot_redirect_restored_files_to_the_node(node: KubeletNode, tmp_p
     (root / ".drkit-restore/files/swapped/file").touch()
     (root / "swapped").symlink_to(outside)
     with pytest.raises(SourceFailed, match="symbolic links"):
-        node.pipe(volume_archive.publish_command(str(root), ()), [b"swapped/file\0"], size=13)
+        node.pipe(volume_archive.publish_command(str(root), (), size=14), [b"+swapped/file\0"], size=14)
     assert not list(outside.iterdir())
 
 
@@ -293,10 +292,3 @@ def test_files_are_listed_and_extracted(live: Live, tmp_path: Path) -> None:
 def test_missing_claim_makes_the_restore_of_its_files_partial(live: Live, node: KubeletNode) -> None:
     node.cluster.claim["metadata"]["name"] = "other"
     assert "claim docfast/uploads not found" in live.restore(expect=3)
-
-
-def test_old_log_is_not_restored_beside_a_newer_database() -> None:
-    old = volume_archive.VolumeFile(name="", mode=0o100644, size=1, modified=0, digest=b"old", start=0, end=0)
-    backup = dict.fromkeys(("db", "db-wal", "deleted", "deleted-wal"), old)
-    writes = select_writes(backup, {"db": replace(old, digest=b"new")}, prefer="existing")
-    assert list(writes) == ["deleted", "deleted-wal"]

@@ -78,7 +78,7 @@ class CommandPod:
                 command, env=self.env, stdin=pipe, stdout=pipe, stderr=errors, start_new_session=True
             ) as child,
         ):
-            running = LocalExecution(cast("Any", self), child, errors)
+            running = self.latest = LocalExecution(cast("Any", self), child, errors)
             try:
                 yield running
             finally:
