@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from drkit.backup.sources.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.backup.sources.dsn_databases import DatabaseSource
 from drkit.cluster import cnpg
-from drkit.common import process
+from drkit.common import process, shutdown
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.postgres.database_access import NetworkDatabase
 from drkit.postgres.pod_access import PodDatabase
@@ -54,8 +54,7 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         if isinstance(unreachable, FailedSource):
             raise unreachable.error
     databases = _databases(sources)
-    switched: list[_Database] = []
-    try:
+    with _reopened_on_failure() as switched:
         writes = {}
         for source in databases:
             with _session(source) as session:
@@ -67,14 +66,22 @@ def read_only(sources: Sequence[Source]) -> Iterator[None]:
         for source in databases:
             with _session(source) as session:
                 if _disconnect_and_count(source, session) != writes[source.name]:
-                    raise BackupFailed(  # noqa: TRY301 - reverted like any other failure
+                    raise BackupFailed(
                         f"the backup is not final: a client overrode the read-only default and wrote to {source.name}",
                         "stop that client, then run the command again",
                     )
-    except BaseException:
-        process.allow_spawning()
-        reopen(switched)
-        raise
+
+
+@contextmanager
+def _reopened_on_failure() -> Iterator[list[_Database]]:
+    switched: list[_Database] = []
+    with shutdown.reverting():  # from the start: a slow cleanup of the backup must not leave databases read-only
+        try:
+            yield switched
+        except BaseException:
+            process.allow_spawning()
+            reopen(switched)
+            raise
 
 
 def _switch_statements(session: SqlSession) -> list[str]:

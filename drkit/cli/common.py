@@ -6,7 +6,6 @@ import errno
 import functools
 import os
 import shutil
-import signal
 import sys
 import traceback
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 import typer
 
 from drkit.cli.completion import cache_names
+from drkit.common import shutdown
 from drkit.common.config_option import add_config_option, suggesting_config
 from drkit.common.errors import EXIT_CODES, NOT_SAFE, DrkitError, Interrupted, PreflightFailed, UsageError
 from drkit.common.redaction import mask, mask_credentials, mask_document
@@ -203,10 +203,9 @@ def handle_errors(command: Callable[P, R]) -> Callable[P, R]:
 
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> R:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves it
-                signal.signal(number, _interrupt)
-        with _diagnostic_log(), _error_exit(as_json=bool(kwargs.get("as_json"))):
+        as_json = bool(kwargs.get("as_json"))
+        report = functools.partial(_report_error, as_json=as_json)
+        with _diagnostic_log(), _error_exit(as_json=as_json), shutdown.interruptible(report):
             return command(*args, **kwargs)
 
     return run
@@ -268,14 +267,6 @@ def unexpected_error(error: Exception) -> DrkitError:
     return DrkitError(f"unexpected error: {type(error).__name__}: {error}", hint)
 
 
-def _interrupt(number: int, _: object) -> None:
-    # A second signal must not interrupt the cleanup after the first.
-    signal.signal(number, signal.SIG_IGN)
-    if "drkit.common.process" in sys.modules:  # otherwise nothing could swallow the exception yet
-        sys.modules["drkit.common.process"].note_interrupt()
-    raise KeyboardInterrupt
-
-
 def print_debug_traceback() -> None:
     """With ``--debug``, print the exception that is being handled."""
     if os.environ.get(DEBUG_VARIABLE) == "1":
@@ -284,10 +275,14 @@ def print_debug_traceback() -> None:
 
 def _fail(error: DrkitError, *, as_json: bool) -> NoReturn:
     print_debug_traceback()
+    _report_error(error, as_json=as_json)
+    raise typer.Exit(error.exit_code)
+
+
+def _report_error(error: DrkitError, *, as_json: bool) -> None:
     if as_json:
         show_json(error_as_json(error))
     _print_error(error.message, error.hint, prefix="error: ", code=error.exit_code)
-    raise typer.Exit(error.exit_code)
 
 
 def error_as_json(error: DrkitError) -> dict[str, Any]:
@@ -312,7 +307,7 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
 
 def show_json(document: dict[str, Any]) -> None:
     """Print the command's JSON document to stdout, with secrets masked."""
-    print(printable_json(mask_document(document)))
+    print(printable_json(mask_document(document)), flush=True)
 
 
 def write_report(path: Path, text: str) -> None:

@@ -28,6 +28,7 @@ from drkit.cli import (
 )
 from drkit.cli.common import exit_codes_help
 from drkit.cli.help_pages import style_commands
+from drkit.common import shutdown
 
 app = typer.Typer(
     name="drkit",
@@ -82,4 +83,5 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         # A terminal or pipe that cannot show a character gets a question mark, not a traceback.
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # both are text files
+    shutdown.start_watchdog()
     app()

@@ -40,15 +40,17 @@ TAIL_LINES = 12
 """The number of trailing output lines in an error message."""
 _BUFFERED_LINES = 200
 _MAX_LOGGED_ARGUMENT = 250
+_CANCEL_SECONDS = 1.0
+_STOP_SECONDS = 5.0
 
-_INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR", "BORG_HOST_ID")
-"""``BORG_HOST_ID`` identifies the pod; see ``drkit.vault.local_state``."""
+_INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR")
 
 _logger = logging.getLogger(__name__)
 _starts: WeakKeyDictionary[subprocess.Popen[bytes], tuple[str, float]] = WeakKeyDictionary()
 """The program and monotonic start time of each child whose exit was not logged yet."""
 _children: set[subprocess.Popen[bytes]] = set()
 _stop_handlers: set[Callable[[], None]] = set()
+_waits: dict[object, Callable[[], None]] = {}
 _children_lock = threading.Lock()
 _Value = TypeVar("_Value")
 _stopping = threading.Event()
@@ -195,9 +197,28 @@ def remove_stop_handler(handler: Callable[[], None]) -> None:
         _stop_handlers.discard(handler)
 
 
+@contextmanager
+def cancel_on_stop(cancel: Callable[[], None]) -> Iterator[None]:
+    """Call ``cancel`` if the block outlasts ``stop_all`` by a second. A block that starts later may be a cleanup."""
+    token = object()
+    try:
+        _waits[token] = cancel
+        yield
+    finally:
+        _waits.pop(token, None)
+
+
+def _cancel_soon(token: object) -> None:
+    time.sleep(_CANCEL_SECONDS)
+    if cancel := _waits.get(token):
+        cancel()
+
+
 def stop_all() -> None:
     """Stop all children and SSH connections, and refuse to start new ones. Used for shutdown after a signal."""
     _stopping.set()
+    for token in _waits.copy():
+        threading.Thread(target=_cancel_soon, args=(token,), name="cancel", daemon=True).start()
     with _children_lock:
         children = list(_children)
         handlers = list(_stop_handlers)
@@ -206,9 +227,10 @@ def stop_all() -> None:
     for child in children:
         with suppress(ProcessLookupError):
             child.terminate()
+    deadline = time.monotonic() + _STOP_SECONDS
     for child in children:
         with suppress(subprocess.TimeoutExpired):
-            child.wait(5.0)
+            child.wait(max(0.0, deadline - time.monotonic()))
         if child.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)

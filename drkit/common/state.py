@@ -11,15 +11,18 @@ import stat
 import subprocess
 import tempfile
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+from drkit.common import process
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 
-_WORKSPACE_NAME = re.compile(r"drkit-(\d{1,9})-.+")
+_WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
+"""The process id is only a hint for the user."""
 
 
 def state_dir() -> Path:
@@ -140,19 +143,23 @@ def _acquire(
     # Poll, because flock has no timeout and a blocking call in a thread cannot be canceled.
     deadline = time.monotonic() + wait
     notified = False
-    while True:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            owner = _describe_holder(file)
-            if time.monotonic() >= deadline:
-                raise make_error(owner) from None
-            if not notified:
-                on_wait(owner)
-                notified = True
-            time.sleep(0.1)
-        else:
-            return
+    while not try_lock(file.fileno()):
+        owner = _describe_holder(file)
+        if time.monotonic() >= deadline:
+            raise make_error(owner)
+        if not notified:
+            on_wait(owner)
+            notified = True
+        process.pause(0.1)
+
+
+def try_lock(handle: int) -> bool:
+    """Lock an open file or directory exclusively, or return False if it is locked already."""
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _describe_holder(file: IO[str]) -> str:
@@ -167,22 +174,47 @@ def _describe_holder(file: IO[str]) -> str:
 @contextmanager
 def workspace(parent: Path) -> Iterator[Path]:
     """Yield a private temporary directory under ``parent``, after removing those left by dead processes."""
-    parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     remove_orphans(parent)
-    directory = Path(tempfile.mkdtemp(prefix=f"drkit-{os.getpid()}-", dir=parent))
-    try:
+    with owned_directory(parent, f"drkit-{os.getpid()}-") as directory:
+        try:
+            yield directory
+        finally:
+            _remove_tree(directory)
+
+
+@contextmanager
+def owned_directory(parent: Path, prefix: str) -> Iterator[Path]:
+    """Create a private directory, and lock it during the block. Unlike a process id, a lock holds among containers."""
+    _ensure_private_dir(parent)
+    with ExitStack() as stack:
+        while True:
+            directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+            with suppress(FileNotFoundError):  # another process can remove it until it is locked
+                if try_lock(stack.enter_context(open_directory(directory))) and directory.exists():
+                    break
         yield directory
+
+
+@contextmanager
+def open_directory(directory: Path) -> Iterator[int]:
+    """Yield a file descriptor for a directory, which must not be a symbolic link."""
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        yield handle
     finally:
-        _remove_tree(directory)
+        os.close(handle)
 
 
 def remove_orphans(parent: Path) -> None:
-    """Remove this user's workspaces under ``parent`` whose process no longer exists."""
-    for directory in parent.glob("drkit-*"):
-        match = _WORKSPACE_NAME.fullmatch(directory.name)
-        with suppress(OSError):
-            is_ours = os.geteuid() == directory.lstat().st_uid
-            if match and is_ours and not directory.is_symlink() and not pid_exists(int(match[1])):
+    """Remove this user's workspaces under ``parent`` whose process has ended."""
+    remove_unlocked(path for path in parent.glob("drkit-*") if _WORKSPACE_NAME.fullmatch(path.name))
+
+
+def remove_unlocked(directories: Iterable[Path]) -> None:
+    """Remove the directories that belong to this user and that ``owned_directory`` no longer locks."""
+    for directory in directories:
+        with suppress(OSError), open_directory(directory) as handle:
+            if os.fstat(handle).st_uid == os.geteuid() and try_lock(handle):
                 _remove_tree(directory)
 
 
@@ -193,14 +225,3 @@ def _remove_tree(directory: Path) -> None:
         # Untrusted code can leave trees that are unreadable or too deep for Python. Neither program follows links.
         for command in (["chmod", "-R", "u+rwX"], ["rm", "-rf"]):
             subprocess.run([*command, "--", str(directory)], stderr=subprocess.DEVNULL, check=False)
-
-
-def pid_exists(pid: int) -> bool:
-    """Return whether a process with this id exists, regardless of its owner."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True

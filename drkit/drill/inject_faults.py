@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from drkit.common import shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
 from drkit.drill.cluster_health import NODE, subject_name
 from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
@@ -125,6 +126,7 @@ class FaultInjector:
         for thread in self._threads:
             thread.start()
 
+    @shutdown.reverting()
     def stop(self) -> None:
         """Stop injecting and wait until all faults are reverted, even if interrupted."""
         self._stopping.set()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from drkit import __version__
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.common import shutdown
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.drill import cluster_health, history
@@ -333,7 +334,8 @@ class ScenarioRunner:
         finally:
             for cluster in passwords:
                 try:
-                    probe_database.drop_database(self._cluster.kube, _parse_cluster(cluster))
+                    with shutdown.reverting():
+                        probe_database.drop_database(self._cluster.kube, _parse_cluster(cluster))
                 except DrkitError as error:
                     self._reporter.warn(f"{cluster}: could not drop the drill's database: {error.message}")
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from docker.errors import DockerException
 
 from drkit.backup import prepare_vaults
-from drkit.common import process
+from drkit.common import process, shutdown
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
 from drkit.common.state import exclusive_lock, write_durably
@@ -113,7 +113,8 @@ def up(
             process.clear_interrupt()
             if existing is None:
                 reporter.note(f"interrupted: removing the lab {spec.name}")
-                _remove(engine, spec.name)
+                with shutdown.reverting():
+                    _remove(engine, spec.name)
             raise
         return lab
 

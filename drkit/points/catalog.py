@@ -5,13 +5,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from drkit.common import state
+from drkit.common import process, state
 from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.points import accepted_losses, archive_names, descriptor_cache
@@ -264,7 +263,7 @@ def list_vaults(cluster: str, vaults: Mapping[str, Vault]) -> VaultListings:
     """List all vaults in parallel for the cluster with this slug."""
     listings: list[VaultListing] = []
     failed: dict[str, DrkitError] = {}
-    with ThreadPoolExecutor(max_workers=len(vaults)) as pool:
+    with process.thread_pool(len(vaults), "list") as pool:
         futures = {name: pool.submit(list_vault, cluster, vault) for name, vault in vaults.items()}
         for name, future in futures.items():
             try:

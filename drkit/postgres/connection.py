@@ -111,13 +111,15 @@ class Dsn:
     def _connect(self) -> psycopg.Connection[tuple[Any, ...]]:
         import psycopg  # noqa: PLC0415 - slow import
 
+        from drkit.postgres.cancelable_connection import CancelableConnection  # noqa: PLC0415 - slow import
+
         parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **self.parameters}
         if self.password is not None:
             parameters["password"] = self.password
         parameters["application_name"] = self.application
         parameters["client_encoding"] = "UTF8"
         try:
-            connection = psycopg.connect(autocommit=True, **parameters)
+            connection = CancelableConnection.connect(autocommit=True, **parameters)
         except psycopg.OperationalError as error:
             error.args = (_distinct_reasons(str(error)),)
             raise

@@ -24,7 +24,7 @@ from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.base import BaseTrigger
 
-from drkit.common import process, state
+from drkit.common import process, shutdown, state
 from drkit.common.config.secrets import ENVIRONMENT_FILE
 from drkit.common.errors import SchedulerLocked
 from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, LogLevel
@@ -177,7 +177,8 @@ def supervise_wal_archiver(config_file: Path, log: Log) -> Iterator[None]:
         yield
     finally:
         stopping.set()
-        thread.join()
+        with shutdown.reverting():  # the archiver enforces the deadline itself
+            thread.join()
 
 
 @dataclass(frozen=True)

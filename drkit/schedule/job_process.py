@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED
-from drkit.common import process, progress
+from drkit.common import process, progress, shutdown
 from drkit.common.errors import EXIT_CODES
 from drkit.common.progress import LogLevel
 from drkit.common.text_format import printable
@@ -95,7 +95,8 @@ def run_job_process(
         with suppress(OSError):
             Path(f"/proc/{child.pid}/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
         supervisor = _Supervisor(child, on_line)
-        stop_reason = supervisor.wait(limit, stopping, grace)
+        with shutdown.reverting():  # the job enforces the deadline itself, and may be a drill
+            stop_reason = supervisor.wait(limit, stopping, grace)
     finally:
         process.stop(child)
     status = child.returncode

@@ -35,7 +35,6 @@ _KUSTOMIZATION: Final = "kustomization.yaml"
 _KUSTOMIZE: Final = {"apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization"}
 _SSH_PORT: Final = 22
 _NOTIFY_SECONDS: Final = 300
-_POD: Final = "POD"
 
 
 @dataclass(frozen=True)
@@ -161,11 +160,7 @@ def _secret_comment(secret: RequiredSecret) -> str:
 
 
 def _cronjob_patch(config: Config, job: CronJobSpec, configs: list[str]) -> dict[str, Any]:
-    # Each pod needs its own Borg host id; see drkit.vault.local_state.
-    environment: list[dict[str, Any]] = [
-        _field_variable(_POD, "metadata.name"),
-        {"name": "BORG_HOST_ID", "value": f"drkit-{job.namespace}-$({_POD})"},
-    ]
+    environment: list[dict[str, Any]] = []
     name = configs[0]
     # Kubernetes retries within a minute, too soon for a Storage Box outage, so drkit retries by itself.
     retry_seconds = 0 if job.component == DRILLS else cronjob_objects.LATE_SECONDS
@@ -185,7 +180,7 @@ def _cronjob_patch(config: Config, job: CronJobSpec, configs: list[str]) -> dict
     partial_options = ["--allow-partial"] if job.kind == BACKUP else []
     options = ["--retry-for", str(retry_seconds), *partial_options]
     arguments = ["schedule", "once", job.job_name, *options, "--config", f"{CONFIG_DIR}/{name}"]
-    container = {"name": cronjob_objects.CONTAINER, "args": arguments, "env": environment}
+    container = {"name": cronjob_objects.CONTAINER, "args": arguments, **({"env": environment} if environment else {})}
     spec: dict[str, Any] = {"containers": [container]}
     if job.component == VERIFY_DEEP:
         spec["volumes"] = [{"name": "tmp", "emptyDir": {"sizeLimit": config.cronjobs.scratch}}]

@@ -21,11 +21,11 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
 from drkit.common.streams import new_memory_file
-from drkit.vault import borg_command, gate, guard
+from drkit.vault import borg_command, borg_locks, gate, guard
 from drkit.vault.borg_command import Repository
 from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
 from drkit.vault.borg_extract import Extraction
-from drkit.vault.local_state import borg_cache_dir, clear_stale_locks, missing_repository_error, repository_id_file
+from drkit.vault.local_state import borg_cache_dir, missing_repository_error, repository_id_file
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
 from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive, StoredFiles
 
@@ -353,20 +353,20 @@ class BorgVault:
         pipe = _secret_pipe(f"{self._passphrase}\n{new}\n")
         try:
             passcommand = borg_command.passcommand_environment(Path(f"/proc/{os.getpid()}/fd/{pipe}"))
-            with self._environment() as (env, secret):
-                self._run(
-                    borg_command.change_passphrase(self.repository), {**env, **passcommand}, [secret], _SHORT_SECONDS
-                )
+            with self._environment() as (env, fds):
+                self._run(borg_command.change_passphrase(self.repository), {**env, **passcommand}, fds, _SHORT_SECONDS)
         finally:
             os.close(pipe)
 
     @contextmanager
-    def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], int]]:
-        """Yield Borg's environment and the file descriptor from which it reads the passphrase."""
+    def _environment(self, delay: SshDelay | None = None) -> Iterator[tuple[dict[str, str], list[int]]]:
+        """Yield Borg's environment and the file descriptors that it inherits: the passphrase and locks."""
         shell = "ssh" if self._ssh is None else self._ssh.shell(delay)
         secret = _secret_pipe(self._passphrase)
         try:
-            yield borg_command.environment(process.clean_environment(), shell, self.paths, secret), secret
+            inherited = process.clean_environment() | borg_locks.host_environment()
+            with borg_locks.ownership_locks(self.paths.cache, self.repository.url) as locks:
+                yield borg_command.environment(inherited, shell, self.paths, secret), [secret, *locks]
         finally:
             os.close(secret)
 
@@ -374,8 +374,8 @@ class BorgVault:
         self, arguments: Sequence[str], stdin: int = subprocess.DEVNULL, delay: SshDelay | None = None
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         try:
-            with self._environment(delay) as (env, secret):
-                borg = process.spawn([*BORG, *arguments], env=env, pass_fds=[secret], stdin=stdin)
+            with self._environment(delay) as (env, fds):
+                borg = process.spawn([*BORG, *arguments], env=env, pass_fds=fds, stdin=stdin)
         except BaseException:
             if delay is not None:
                 delay.close()
@@ -385,8 +385,8 @@ class BorgVault:
 
     def _call(self, arguments: Sequence[str], deadline: float = _SHORT_SECONDS) -> bytes:
         """Run Borg and return its output, or raise the ``DrkitError`` that matches its failure."""
-        with self._environment() as (env, secret):
-            return self._run(arguments, env, [secret], deadline)
+        with self._environment() as (env, fds):
+            return self._run(arguments, env, fds, deadline)
 
     def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
@@ -470,6 +470,5 @@ def open_vaults(config: Config, *, pruning: bool = False) -> ConfiguredVaults[Bo
     connections = SshConnections()
     for vault in opened.values():
         vault.share_connection(connections)
-        clear_stale_locks(vault)
         vault.connect_in_background()
     return opened

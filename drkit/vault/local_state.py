@@ -7,9 +7,8 @@ does not know how far other machines had counted. A value that is used twice rev
 
 from __future__ import annotations
 
-import os
 import shutil
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from drkit.common import state
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
 
 
 _NONCE, _TIMESTAMP = "nonce", "manifest-timestamp"
-
-_HOST_ID = "BORG_HOST_ID"
 
 
 def repository_id_file(identity: str) -> Path:
@@ -75,7 +72,7 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
         VaultLocked: another process still holds the lock after ``wait`` seconds.
     """
     with state.exclusive_lock(
-        _lock_name(vault),
+        f"vault-{vault.identity}",
         purpose,
         wait,
         lambda holder: VaultLocked(
@@ -83,37 +80,9 @@ def acquire_vault_lock(vault: Vault, purpose: str, wait: float, reporter: Report
         ),
         lambda holder: reporter.note(f"waiting for vault {vault.name}, which is in use by {holder}"),
     ):
-        _remove_foreign_locks(vault)
         yield
-
-
-def clear_stale_locks(vault: Vault) -> None:
-    """Remove stale Borg cache locks for a reader, which does not call ``acquire_vault_lock``."""
-    if _HOST_ID in os.environ:
-        lock = state.exclusive_lock(_lock_name(vault), "clearing dead locks", 0, VaultLocked, lambda _: None)
-        with suppress(VaultLocked), lock:  # a live holder has already removed them
-            _remove_foreign_locks(vault)
-
-
-def _lock_name(vault: Vault) -> str:
-    return f"vault-{vault.identity}"
 
 
 def borg_cache_dir(identity: str) -> Path:
     """Return Borg's cache directory for the vault with this ``Vault.identity``."""
     return state.state_dir() / "borg" / ".cache" / "borg" / identity
-
-
-def _remove_foreign_locks(vault: Vault) -> None:
-    """Remove the locks that other pods left in Borg's cache. The caller must hold drkit's lock.
-
-    Borg detects stale locks of its own host by PID, but pods reuse PIDs. Each pod therefore has its own Borg host id,
-    and drkit removes the locks of the others. The repository lock belongs to ``borg serve`` and is not touched.
-    """
-    host_id = os.environ.get(_HOST_ID)
-    for lock in borg_cache_dir(vault.identity).glob("*/lock.exclusive/*"):
-        if host_id and lock.name.rpartition(".")[0] != host_id:
-            with suppress(OSError):
-                lock.unlink()
-                lock.parent.with_name("lock.roster").unlink(missing_ok=True)
-                lock.parent.rmdir()

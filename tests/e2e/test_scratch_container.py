@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.postgres.scratch import container
 from tests.e2e.test_crashes import _stderr_so_far
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.postgres.stand_in_image import docker, require_docker
@@ -48,8 +47,7 @@ def private_site(site: Site, lab_directory: Path) -> Site:
 
 def _containers(pid: int) -> str:
     """Return the ids of the scratch containers of one drkit process."""
-    owner = f"{Path('/proc/self/ns/pid').stat().st_ino}.{pid}"
-    return docker("ps", "--all", "--quiet", "--filter", f"label={container.LABEL}={owner}").stdout
+    return docker("ps", "--all", "--quiet", "--filter", f"name=^drkit-{pid}-").stdout
 
 
 def _leftover_files(site: Site) -> list[str]:
@@ -113,6 +111,20 @@ def test_container_removes_itself_after_sigkill_and_the_next_run_cleans_up(
     until(lambda: _containers(child.pid) == "")
     private_site.run("verify", "--deep")
     assert _leftover_files(private_site) == []
+
+
+def test_only_containers_without_a_locked_workspace_are_removed(site: Site, scratch_image: str) -> None:
+    docker, major = container.docker_cli(os.environ), site.postgres.major
+    image = scratch_image.format(major=major)
+    with tempfile.TemporaryDirectory() as parent, state.workspace(Path(parent)) as running:
+        label = container._label(Path(parent))
+        for name in (running.name, f"{running.name}-dead"):
+            assert docker.run("create", "--name", name, "--label", label, image, "true").status == 0
+        with container.start_container_server(major, image, Path(parent), PlainReporter()):
+            pass
+        left = docker.run("ps", "--all", "--filter", f"label={label}", "--format", "{{.Names}}").stdout.decode().split()
+        docker.run("rm", "--volumes", *left)
+    assert left == [running.name]
 
 
 _NO_DOCKER = '; for program in $(which -a docker); do mount --bind /dev/null "$program"; done'

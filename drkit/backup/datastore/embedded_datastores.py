@@ -39,7 +39,7 @@ BUSY = "snapshot save already in progress"
 NOT_HEALTHY = "etcd is not healthy on this server"
 """Marks an error that may be transient: after losing a member, etcd elects a new leader."""
 
-# The snapshot name contains the PID of its creator, so that the next run can recognize leftovers.
+# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
 # The save command is shielded from signals (setsid, command substitution): the server would keep writing anyway, and
 # only a finished snapshot can be removed reliably.
 # --etcd-s3=false overrides config.yaml, and the server takes S3 settings only from the request (k3s: withRequest in
@@ -61,12 +61,13 @@ remove_all() {
         if [ -e "$path" ]; then remove "${path##*/}" "$@"; fi
     done
 }
-for path in "$directory"/drkit-[0-9]*-*; do
-    base=${path##*/}
-    number=${base#drkit-}
-    number=${number%%-*}
-    if [ -e "$path" ] && ! grep -q etcd-snapshot "/proc/$number/cmdline" 2>/dev/null; then remove "$base" "$@"; fi
-done
+command exec 9<"${database%/etcd/*}"
+if flock -n 9; then
+    for path in "$directory"/drkit-[0-9]*-*; do
+        if [ -e "$path" ]; then remove "${path##*/}" "$@"; fi
+    done
+fi
+flock -s 9
 if ! log=$(k3s kubectl --request-timeout=10s get --raw=/readyz/etcd 2>&1 </dev/null); then
     health=$(curl -fsS -m 10 http://127.0.0.1:2381/health 2>&1 || wget -q -T 10 -O - http://127.0.0.1:2381/health 2>&1)
     case $health in
@@ -141,17 +142,15 @@ for query in sys.argv[2:]:
 copy.close()
 """
 
-# The file name contains the PID of its creator, so that the next run can recognize leftovers.
+# Runs share a lock on the database directory. A run that gets it exclusively removes leftovers.
 _SQLITE_SCRIPT = """
 backup=$1 point=$2
 cd "$3" || exit 1
 shift 3
 umask 077
-for path in state.db.drkit-[0-9]*-*; do
-    number=${path#state.db.drkit-}
-    number=${number%%-*}
-    if [ -e "$path" ] && ! grep -q state.db.drkit "/proc/$number/cmdline" 2>/dev/null; then rm -f -- "$path"; fi
-done
+exec 9<.
+if flock -n 9; then rm -f -- state.db.drkit-[0-9]*-*; fi
+flock -s 9
 require_space state.db .
 copy=state.db.drkit-$$-$point
 remove() {

@@ -10,6 +10,7 @@ import os
 import re
 import secrets
 import shlex
+from secrets import token_hex
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -349,7 +350,7 @@ def write_config(path: Path, text: str, *, force: bool) -> None:
     """
     if not force and (path.exists() or path.is_symlink()):
         raise file_exists_error(path)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{token_hex(8)}")
     try:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -95,6 +95,7 @@ def execute(
         connection = stack.enter_context(open_websocket(endpoint, address))
         running = WebSocketProcess(connection, f"{argv[0]} in {namespace}/{pod}", marker.encode())
         stack.callback(running.close)
+        stack.enter_context(process.cancel_on_stop(running.abort))
         yield running
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
-from drkit.common.state import pid_exists, workspace
+from drkit.common.state import workspace
 from drkit.postgres.programs import wait_until_ready
 from drkit.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 LABEL = "dev.drkit.scratch"
-"""The label of scratch containers. Its value identifies the owning process."""
+"""The label of scratch containers. Its value identifies the directory with the workspace of the same name."""
 
 _log = logging.getLogger(__name__)
 
@@ -112,9 +112,9 @@ def start_container_server(
     """
     docker = docker_cli(os.environ)
     _require_engine(docker, major)
-    _remove_orphans(docker)
     _require_image(docker, major, image, reporter)
     with workspace(_workspace_parent(parent)) as root:
+        _remove_orphans(docker, root.parent)
         # The workspace is private. Its contents are open, because the engine may map the server's user to any UID.
         directory = root / "server"
         directory.mkdir()
@@ -160,7 +160,8 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: Em
     ``start`` describes an empty server, or is a script that starts one on a base backup.
     """
     path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
-    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", f"{LABEL}={_owner_id()}"]
+    label = _label(directory.parent.parent)
+    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", label]
     options += ["--network", "none", "--log-driver", "none", "--user", "postgres", "--read-only", "--cap-drop", "ALL"]
     options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
     options += ["--mount", f'type=bind,"source={path}","target={path}"']
@@ -173,13 +174,10 @@ def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: Em
     return [*options, image, "-c", script]
 
 
-def _owner_id() -> str:
-    """Identify this process, even among containers that share the engine and reuse PIDs."""
-    return f"{_pid_namespace()}.{os.getpid()}"
-
-
-def _pid_namespace() -> int:
-    return Path("/proc/self/ns/pid").stat().st_ino
+def _label(parent: Path) -> str:
+    """Identify a directory by its inode, because containers that share the engine have different files at one path."""
+    status = parent.stat()
+    return f"{LABEL}={status.st_dev}.{status.st_ino}"
 
 
 def _client_command(docker: DockerCli, name: str, program: str) -> list[str]:
@@ -260,13 +258,9 @@ def _stop_container(docker: DockerCli, name: str, running: subprocess.Popen[byte
             docker.run("rm", "--force", "--volumes", name)
 
 
-def _remove_orphans(docker: DockerCli) -> None:
-    """Remove the containers whose drkit process has exited."""
-    result = docker.run(
-        "ps", "--all", "--no-trunc", "--filter", f"label={LABEL}", "--format", f'{{{{.ID}}}} {{{{.Label "{LABEL}"}}}}'
-    )
-    for line in result.stdout.decode().splitlines():
-        container, _, owner = line.partition(" ")
-        namespace, _, pid = owner.partition(".")
-        if namespace == str(_pid_namespace()) and pid.isdecimal() and not pid_exists(int(pid)):
-            docker.run("rm", "--force", "--volumes", container)
+def _remove_orphans(docker: DockerCli, parent: Path) -> None:
+    """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
+    result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
+    for name in result.stdout.decode().split():
+        if not (parent / name).exists():
+            docker.run("rm", "--force", "--volumes", name)

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -92,6 +91,7 @@ class PointInTimeRecovery:
     def __init__(self, archive: WalArchive, request: RestoreRequest) -> None:
         self._archive, self._request = archive, request
         self._root = state.state_dir() / "recovered"
+        self._locks = ExitStack()
         self.warnings: list[str] = []
 
     def describe(self, catalog: Catalog) -> list[str]:
@@ -146,11 +146,10 @@ class PointInTimeRecovery:
 
     def close(self) -> None:
         """Delete the recovered files that no running or interrupted restore needs."""
+        self._locks.close()
         for directory in self._root.glob("*.*"):
-            point, _, pid = directory.name.partition(".")
-            is_running = int(pid) != os.getpid() and state.pid_exists(int(pid))
-            if not is_running and point not in journal.points_in_use(datetime.now(UTC) - RESUME_PERIOD):
-                shutil.rmtree(directory, ignore_errors=True)
+            if directory.name.partition(".")[0] not in journal.points_in_use(datetime.now(UTC) - RESUME_PERIOD):
+                state.remove_unlocked([directory])
 
     def _store_local_wal(self) -> None:
         """Store the last seconds of WAL, which may be on this machine only."""
@@ -246,8 +245,7 @@ class PointInTimeRecovery:
         with recover(self._archive, window, at) as recovered:
             scratch, time = recovered.scratch, format_timestamp(recovered.time)
             point = archive_names.new_point_id(recovered.time.astimezone(UTC))
-            directory = self._root / f"{point}.{os.getpid()}"
-            directory.mkdir(mode=0o700, parents=True)
+            directory = self._locks.enter_context(state.owned_directory(self._root, f"{point}."))
             sources = self._dump_databases(scratch, choice, directory, time, is_cnpg=cluster is not None)
             details: SourceDetails = {"passwords": True}
             if physical and cluster and cluster.databases is None:

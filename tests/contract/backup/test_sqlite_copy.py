@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
 import os
 import sqlite3
@@ -18,6 +19,7 @@ from drkit.backup.datastore.embedded_datastores import copy_sqlite, fingerprint_
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
+from drkit.common.state import open_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -131,6 +133,14 @@ def test_leftover_copy_of_a_dead_run_is_removed(server: ServerInspection, progra
             pass
     copy(server)
     assert leftovers(server) == ["state.db.drkit-note"]
+
+
+def test_copy_of_a_run_in_another_pid_namespace_is_kept(server: ServerInspection, tmp_path: Path) -> None:
+    (tmp_path / "server/db/state.db.drkit-4194303-running").touch()
+    with open_directory(tmp_path / "server/db") as directory:
+        fcntl.flock(directory, fcntl.LOCK_SH)
+        copy(server)
+    assert leftovers(server) == ["state.db.drkit-4194303-running"]
 
 
 def test_a_damaged_database_is_refused(server: ServerInspection, program: str) -> None:

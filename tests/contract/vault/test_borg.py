@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import threading
@@ -15,11 +14,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.common.errors import VaultConnectionLost, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
-from drkit.common.progress import PlainReporter
+from drkit.common.errors import VaultConnectionLost, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
-from drkit.vault.local_state import acquire_vault_lock, borg_cache_dir, clear_stale_locks
 from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
 from tests.support.streams import NAME, ContentStream, read, stream
 from tests.support.tcp_proxy import cutting_proxy
@@ -80,53 +77,6 @@ def test_damaged_segment_fails_check_and_read(borg_vault: BorgVault) -> None:
         borg_vault.check()
     with pytest.raises(VerificationFailed):
         read(borg_vault, NAME)
-
-
-@pytest.mark.parametrize("is_writing", [False, True], ids=["reads", "writes"])
-def test_the_lock_of_a_dead_pod_is_cleared(
-    borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch, is_writing: bool
-) -> None:
-    """The PID may have been reused. Readers clear the lock too, unless the vault is in use."""
-    monkeypatch.setenv("BORG_HOST_ID", "this-pod")
-    borg_vault = _with_lock_wait(borg_vault, 1)
-    _fill(borg_vault, b"content")
-    _lock_cache(borg_vault, "dead-pod")
-    with pytest.raises(VaultLocked):
-        borg_vault.archives()
-    if is_writing:
-        with acquire_vault_lock(borg_vault, "a test", 0, PlainReporter()):
-            borg_vault.delete([NAME])
-        assert not borg_vault.archives()
-    else:
-        with acquire_vault_lock(borg_vault, "a test", 0, PlainReporter()):
-            _lock_cache(borg_vault, "pod-that-holds-it")
-            clear_stale_locks(borg_vault)
-            with pytest.raises(VaultLocked):
-                borg_vault.archives()
-        clear_stale_locks(borg_vault)
-        assert borg_vault.archives()
-
-
-def test_lock_of_a_live_process_is_not_cleared(borg_vault: BorgVault, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("BORG_HOST_ID", "this-pod")
-    borg_vault = _with_lock_wait(borg_vault, 1)
-    _fill(borg_vault, b"content")
-    _lock_cache(borg_vault, "this-pod")
-    clear_stale_locks(borg_vault)
-    with pytest.raises(VaultLocked):
-        borg_vault.archives()
-
-
-def _with_lock_wait(vault: BorgVault, seconds: float) -> BorgVault:
-    return BorgVault(vault.name, replace(vault.repository, lock_wait=seconds), PASSPHRASE)
-
-
-def _lock_cache(vault: BorgVault, host: str) -> None:
-    """Lock Borg's cache in the name of ``host``, with a PID that is alive on this machine."""
-    [cache] = [path.parent for path in borg_cache_dir(vault.identity).glob("*/config")]
-    (cache / "lock.exclusive").mkdir()
-    (cache / "lock.exclusive" / f"{host}.{os.getpid()}-0").touch()
-    (cache / "lock.roster").write_text(json.dumps({"exclusive": [[host, os.getpid(), 0]]}))
 
 
 def test_lock_wait_extends_every_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import stat
 import subprocess
@@ -134,18 +133,19 @@ def test_workspace_is_private_and_removed_after_an_error(tmp_path: Path) -> None
 
 
 def test_only_workspaces_of_dead_processes_are_removed(tmp_path: Path) -> None:
-    dead = subprocess.Popen(["true"])
-    dead.wait()
+    """A process id means nothing: the orphan's is in use, and the owner's does not exist in this namespace."""
     target = tmp_path / "target"
     target.mkdir()
     (target / "file").write_text("kept")
-    orphan = tmp_path / f"drkit-{dead.pid}-abc"
-    retained = [tmp_path / f"drkit-{os.getpid()}-abc", tmp_path / "drkit-backup", tmp_path / f"other-{dead.pid}-abc"]
+    orphan = tmp_path / "drkit-1-abc"
+    retained = [tmp_path / "drkit-backup", tmp_path / "other-1-abc"]
     for directory in (orphan, *retained):
         directory.mkdir()
-    link = tmp_path / f"drkit-{dead.pid}-link"
+    link = tmp_path / "drkit-1-link"
     link.symlink_to(target)
-    remove_orphans(tmp_path)
+    with state.owned_directory(tmp_path, "drkit-999999999-") as owned:
+        remove_orphans(tmp_path)
+    assert owned.exists()
     assert not orphan.exists()
     assert all(directory.exists() for directory in retained)
     assert (target / "file").read_text() == "kept"

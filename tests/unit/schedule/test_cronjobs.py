@@ -166,16 +166,6 @@ def test_run_skipped_by_daylight_saving_time_is_predicted(cron: str, zone: str, 
     assert first_skipped_time(CronSchedule(cron, zone), NOON) == at
 
 
-def test_each_pod_has_its_own_borg_host_id() -> None:
-    """With a shared ID, Borg would treat the lock of another pod as stale."""
-    for job in of_kind(render_tree(config(**ALL_JOBS), "x", {}, {}), "CronJob").values():
-        environment = cronjob_pod_spec(job)["containers"][0]["env"]
-        [value] = [variable["value"] for variable in environment if variable["name"] == "BORG_HOST_ID"]
-        [pod] = [variable["valueFrom"]["fieldRef"] for variable in environment if variable["name"] == "POD"]
-        assert value.endswith("-$(POD)")
-        assert pod == {"fieldPath": "metadata.name"}
-
-
 @pytest.mark.parametrize(
     ("image", "expected"),
     [

@@ -26,12 +26,6 @@ spec:
             - "--config"
             - "/etc/drkit/config/drkit-$(JOB_COMPLETION_INDEX).yaml"
             env:
-            - name: POD
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: BORG_HOST_ID
-              value: "drkit-drkit-$(POD)"
             - name: JOB_COMPLETION_INDEX
               valueFrom:
                 fieldRef:

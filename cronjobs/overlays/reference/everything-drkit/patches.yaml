@@ -19,13 +19,6 @@ spec:
             - "--allow-partial"
             - "--config"
             - /etc/drkit/config/drkit.yaml
-            env:
-            - name: POD
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: BORG_HOST_ID
-              value: "drkit-drkit-$(POD)"
             name: drkit
           volumes:
           - emptyDir:

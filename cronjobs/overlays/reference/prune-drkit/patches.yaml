@@ -18,13 +18,6 @@ spec:
             - "10800"
             - "--config"
             - /etc/drkit/config/drkit.yaml
-            env:
-            - name: POD
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: BORG_HOST_ID
-              value: "drkit-drkit-$(POD)"
             name: drkit
   schedule: "30 4 * * *"
   suspend: false

@@ -1,0 +1,118 @@
+"""Every wait ends within ten seconds of a signal."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.support.kube.kubeconfigs import kubeconfig
+from tests.support.processes import descendants, is_alive
+from tests.support.site import finish
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.support.site import Site
+
+
+_WAITING = "select 1 from pg_stat_activity where datname = %s and wait_event_type = 'Lock'"
+_COMMAND = """import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from drkit.cli.common import handle_errors
+from drkit.common import shutdown
+
+def ready():
+    print("ready", file=sys.stderr, flush=True)
+
+def thread(**_):
+    with ThreadPoolExecutor() as pool:
+        future = pool.submit(threading.Event().wait)
+        ready()
+        future.result()
+
+def revert(**_):
+    with shutdown.reverting():
+        try:
+            ready()
+            threading.Event().wait()
+        finally:
+            print(input(), file=sys.stderr)
+
+shutdown.start_watchdog()
+handle_errors(globals()[sys.argv[1]])(as_json=True)
+"""
+
+
+def assert_stops(child: subprocess.Popen[str], number: int = signal.SIGTERM) -> str:
+    """Signal a command, and return its error message."""
+    children = descendants(child.pid)
+    child.send_signal(number)
+    result = finish(child, 10)
+    assert result.status == 130, result.err
+    until(lambda: not any(map(is_alive, children)), 10)
+    return str(result.json()["error"]["message"])
+
+
+@pytest.fixture
+def silent_server() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(60)
+        yield server
+
+
+@pytest.mark.parametrize("table", ["pg_extension", "customer"])
+def test_backup_leaves_the_queue_of_a_database_lock(site: Site, small_database: str, table: str) -> None:
+    site.write({"shop": small_database})
+    with site.connect("postgres") as observer, site.connect(small_database) as owner, owner.transaction():
+        owner.execute(f"lock table {table}")
+        child = site.start("backup", "--json")
+        until(lambda: any(site.path.glob("state/drkit/runs/*/*")))
+        until(lambda: observer.execute(_WAITING, [small_database]).fetchall())
+        assert assert_stops(child) == "interrupted; the archives of this run were removed"
+        until(lambda: not observer.execute(_WAITING, [small_database]).fetchall(), 5)
+
+
+@pytest.mark.parametrize(
+    ("command", "peer", "number"),
+    [
+        ("points", "vault", signal.SIGINT),
+        ("prune", "vault", signal.SIGTERM),
+        ("backup", "database", signal.SIGTERM),
+        ("audit", "api", signal.SIGTERM),
+        ("check", "api", signal.SIGINT),
+    ],
+)
+def test_wait_for_a_silent_server_ends(
+    site: Site, silent_server: socket.socket, command: str, peer: str, number: int
+) -> None:
+    address = f"127.0.0.1:{silent_server.getsockname()[1]}"
+    site.write({"shop": "postgres"}, url=f"ssh://box@{address}/./vault" if peer == "vault" else "vault")
+    if peer == "database":
+        (site.path / "from-0.dsn").write_text(f"postgresql://{address}/shop?connect_timeout=600")
+    if peer == "api":
+        cluster = f"{{name: shop, vaults: [databases], kubeconfig: {kubeconfig(site.path, f'http://{address}')}}}"
+        site.config.write_text(site.config.read_text().replace("{name: shop}", cluster))
+    child = site.start(command, "--json")
+    with silent_server.accept()[0]:
+        assert assert_stops(child, number).startswith("interrupted")
+
+
+def start_command(site: Site, function: str) -> subprocess.Popen[str]:
+    argv, pipe = [sys.executable, "-c", _COMMAND, function], subprocess.PIPE
+    child = subprocess.Popen(argv, env=site.env(), stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+    assert child.stderr is not None
+    assert child.stderr.readline() == "ready\n"
+    return child
+
+
+def test_deadline_ends_any_wait_but_a_revert(site: Site) -> None:
+    with start_command(site, "revert") as reverting:
+        reverting.terminate()
+        assert assert_stops(start_command(site, "thread")) == "interrupted; the cleanup did not finish in time"
+        assert reverting.communicate("reverted\n", timeout=10)[1].startswith("reverted\n")
