@@ -326,18 +326,18 @@ class ScenarioRunner:
         )
         # Register each cluster first: an interrupted creation must be cleaned up too.
         passwords: dict[str, str] = {}
-        try:
-            for cluster in clusters:
-                passwords[cluster] = ""
-                passwords[cluster] = probe_database.create_database(self._cluster.kube, _parse_cluster(cluster))
-            yield passwords
-        finally:
-            for cluster in passwords:
-                try:
-                    with shutdown.reverting():
+        with shutdown.reverting():
+            try:
+                for cluster in clusters:
+                    passwords[cluster] = ""
+                    passwords[cluster] = probe_database.create_database(self._cluster.kube, _parse_cluster(cluster))
+                yield passwords
+            finally:
+                for cluster in passwords:
+                    try:
                         probe_database.drop_database(self._cluster.kube, _parse_cluster(cluster))
-                except DrkitError as error:
-                    self._reporter.warn(f"{cluster}: could not drop the drill's database: {error.message}")
+                    except DrkitError as error:
+                        self._reporter.warn(f"{cluster}: could not drop the drill's database: {error.message}")
 
     def _read_rows(self, recorder: Recorder, plan: DrillPlan) -> Iterable[RecordEntry]:
         """Yield the rows of every write probe from every instance of its cluster."""

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.common import state
+from drkit.common.progress import PlainReporter
+from drkit.postgres.scratch import container
 from tests.e2e.test_crashes import _stderr_so_far
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.postgres.stand_in_image import docker, require_docker
@@ -114,16 +118,16 @@ def test_container_removes_itself_after_sigkill_and_the_next_run_cleans_up(
 
 
 def test_only_containers_without_a_locked_workspace_are_removed(site: Site, scratch_image: str) -> None:
-    docker, major = container.docker_cli(os.environ), site.postgres.major
+    major = site.postgres.major
     image = scratch_image.format(major=major)
     with tempfile.TemporaryDirectory() as parent, state.workspace(Path(parent)) as running:
         label = container._label(Path(parent))
         for name in (running.name, f"{running.name}-dead"):
-            assert docker.run("create", "--name", name, "--label", label, image, "true").status == 0
+            assert docker("create", "--name", name, "--label", label, image, "true").returncode == 0
         with container.start_container_server(major, image, Path(parent), PlainReporter()):
             pass
-        left = docker.run("ps", "--all", "--filter", f"label={label}", "--format", "{{.Names}}").stdout.decode().split()
-        docker.run("rm", "--volumes", *left)
+        left = docker("ps", "--all", "--filter", f"label={label}", "--format", "{{.Names}}").stdout.split()
+        docker("rm", "--volumes", *left)
     assert left == [running.name]
 
 
