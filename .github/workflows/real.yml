@@ -1,0 +1,27 @@
+name: Released k3s and CloudNativePG
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  restore-and-drill:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        k3s: [v1.33.6-k3s1, v1.34.4-k3s1]
+        cnpg: [1.25.1, 1.30.0] # the oldest and the newest in docs/cloudnative-pg.md
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    env:
+      DRKIT_LAB_K3S_TAG: ${{ matrix.k3s }}
+      DRKIT_LAB_CNPG_TAG: ${{ matrix.cnpg }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/in-debian
+        with:
+          command: make test-real DRKIT_LAB_REAL=1
