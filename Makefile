@@ -3,6 +3,8 @@
 PYTHON_ENV := .venv/bin
 LOCK_ENV   := build/lock-venv
 PYTEST_ARGS ?=
+# Without cached bytecode, each pytest process would compile all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-database drill test test-slow test-hours test-all test-real lint format bench lock clean

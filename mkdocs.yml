@@ -70,4 +70,5 @@ nav:
       - Tests and speed: testing.md
       - Drill results: drill-results.md
       - Contributing: CONTRIBUTING.md
+      - Security policy: SECURITY.md
       - Changelog: CHANGELOG.md

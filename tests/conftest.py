@@ -176,7 +176,7 @@ def absent_database(postgres: LabPostgres) -> Iterator[Callable[..., str]]:
 @pytest.fixture
 def site(tmp_path: Path, postgres: LabPostgres) -> Site:
     """Return a user's working directory without a configuration."""
-    return Site(tmp_path, postgres)
+    return Site(tmp_path, postgres, forked=True)
 
 
 @pytest.fixture

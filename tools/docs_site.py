@@ -32,7 +32,15 @@ if TYPE_CHECKING:
 
 
 ROOT = Path(__file__).resolve().parents[1]
-_INCLUDED = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "runbooks/**/*.md", "cronjobs/*.md", "monitoring/*.*")
+_INCLUDED = (
+    "README.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "SECURITY.md",
+    "runbooks/**/*.md",
+    "cronjobs/*.md",
+    "monitoring/*.*",
+)
 _RELATIVE_LINK = re.compile(r"(?<=\]\()[^):#]+(?=[)#])")
 _TYPE_NAMES = {"string": "text", "integer": "number", "object": "mapping"}
 

@@ -313,14 +313,14 @@ def test_pg_cron_runs_no_job_before_the_verification(lab_directory: Path, tmp_pa
     settings = {"shared_preload_libraries": "pg_cron", "cron.database_name": NAME, "cron.use_background_workers": "on"}
     with start_server(lab_directory, None, **settings) as server:
         server.create("""create extension pg_cron; create table tick ();
-            select cron.schedule('1 seconds', 'insert into public.tick default values')""")
+            select cron.schedule('* * * * *', 'insert into public.tick default values')""")
         backup, access = back_up(server.access(), tmp_path), server.access()
         server.clear()
         assert backup.load(access).refused == server.sql("table cron.job") == []
         assert load_and_verify.verify_database(backup.target(access)) == []
         restored = server.sql("select count(*) from tick")
         load_and_verify.rename_database(backup.target(access))
-        until(lambda: server.sql("select count(*) from tick") > restored, every=0.2)
+        until(lambda: server.sql("select count(*) from tick") > restored, 90, every=0.2)
         assert server.sql("select to_regclass('cron.drkit_jobs')") == [(None,)]
 
 

@@ -50,7 +50,7 @@ class Site:
     wrapper: tuple[str, ...] = ()
     """A command prefix that drkit is started with."""
     forked: bool = False
-    """Whether ``run`` saves the time of drkit's imports. A site with a wrapper starts the program all the same."""
+    """Whether ``run`` saves the time of drkit's imports. A wrapper or ``PYTHONPATH`` needs a new interpreter."""
 
     @property
     def config(self) -> Path:
@@ -128,7 +128,7 @@ class Site:
 
     def run(self, *arguments: str, expect: int | None = 0) -> CommandResult:
         """Run drkit and assert its exit status, unless ``expect`` is None."""
-        if self.forked and not self.wrapper:
+        if self.forked and not self.wrapper and "PYTHONPATH" not in self.environment:
             result = CommandResult(*run_forked([DRKIT, *arguments], cwd=self.path, env=self.env(), deadline=_DEADLINE))
         else:
             result = finish(self.start(*arguments))

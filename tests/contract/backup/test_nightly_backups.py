@@ -7,6 +7,8 @@ import sys
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
@@ -22,7 +24,8 @@ from tests.support.vault.memory_vault import MemoryVault
 if TYPE_CHECKING:
     from pathlib import Path
 
-    import pytest
+
+pytestmark = pytest.mark.slow
 
 
 NIGHTS, WARM_UP_NIGHTS = 300, 210

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _home(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 def test_quick_start_then_verification_and_escrow(
     site: Site, small_database: str, absent_database: Callable[..., str]

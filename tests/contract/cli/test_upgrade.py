@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 ARCHIVES = sorted(Path(__file__).with_name("earlier_versions").iterdir())
 

@@ -29,9 +29,9 @@ def isolated_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def booted(docker_engine: DockerClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    """Boot one machine for the whole session."""
+    """Boot one machine for all fault tests."""
     image = ensure_node(docker_engine, None, PlainReporter())
     with boot_machine(docker_engine, image, tmp_path_factory.mktemp("faults")) as running:
         yield running

@@ -12,6 +12,8 @@ import sys
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
+import pytest
+
 from drkit.drill.faults import watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.lab.hetzner_api.http_server import serve_api
@@ -27,9 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    import pytest
-
     from drkit.lab.hetzner_api.http_server import HetznerStandIn
+
+pytestmark = pytest.mark.slow
 
 
 _DRILL = """

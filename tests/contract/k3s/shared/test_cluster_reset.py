@@ -114,6 +114,7 @@ def test_a_server_under_its_old_name_takes_over_the_old_node(new_machines: dict[
     until(lambda: heartbeat(node, "srv1") > started, what="the server's own node")
     member = node.sh("cat /var/lib/rancher/k3s/server/db/etcd/name")
     until(lambda: member in node.get("node/srv1")["metadata"]["annotations"].values(), what="the new member's name")
+    until(lambda: node.get("node/srv1")["metadata"].get("finalizers"), what="the finalizer, which comes later")
     node.ok("k3s", "kubectl", "delete", "node/srv1", "--wait=false")
     until(lambda: "not enough started members" in node.log(), what="etcd's refusal to remove its only member")
     assert "wrangler.cattle.io/managed-etcd-controller" in node.get("node/srv1")["metadata"]["finalizers"]
