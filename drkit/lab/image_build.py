@@ -22,7 +22,7 @@ from docker.errors import APIError, ContainerError, DockerException, ImageNotFou
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
-from drkit.lab import packages, releases
+from drkit.lab import packages
 from drkit.lab.docker_engine import LABEL
 from drkit.lab.image_recipes import (
     BASE_IMAGE,
@@ -34,6 +34,7 @@ from drkit.lab.image_recipes import (
     read_recipe,
 )
 from drkit.lab.k3s import real_k3s, standin_build
+from drkit.lab.stand_in_policy import check_stand_in_allowed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -260,7 +261,7 @@ def ensure_node(engine: DockerClient, k3s: CustomK3s | None, reporter: Reporter,
         DrkitError: the build failed.
     """
     if k3s is None:
-        releases.check_stand_in_allowed(releases.K3S, "the lab was created without a release")
+        check_stand_in_allowed("k3s", "the lab was created without a release")
         return _ensure_stand_in(engine, reporter, kine=kine)
     machine = ensure_image(engine, read_recipe("node"), reporter)
     tag = ensure_layer(engine, _custom_k3s_layer(machine, k3s), reporter)
@@ -326,7 +327,7 @@ def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:
             "download k3s or k3s-arm64 from github.com/k3s-io/k3s/releases",
         )
     if real_k3s.is_stand_in(output):
-        releases.check_stand_in_allowed(releases.K3S, f"{k3s.binary} is the stand-in")
+        check_stand_in_allowed("k3s", f"{k3s.binary} is the stand-in")
 
 
 def k3s_capabilities(k3s: CustomK3s | str | None) -> tuple[str, ...]:

@@ -36,6 +36,7 @@ from drkit.lab.image_build import concurrently, ensure_image, ensure_lab_node, k
 from drkit.lab.image_recipes import read_recipe
 from drkit.lab.k3s import standin_build
 from drkit.lab.preloaded_image import ensure_preloaded
+from drkit.lab.stand_in_policy import check_stand_in_allowed
 from drkit.lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
 from drkit.lab.workload import artifacts
 from drkit.lab.workload.deploy import deploy_workload
@@ -129,7 +130,7 @@ def _start_cluster(
     except (DrkitError, DockerException) as error:
         if spec.k3s_image is None or locate_lab_files(spec.name).was_ready:
             raise
-        releases.check_stand_in_allowed(releases.K3S, f"{spec.k3s_image} did not become ready: {error}")
+        check_stand_in_allowed("k3s", f"{spec.k3s_image} did not become ready: {error}")
         reporter.warn(
             f"{spec.k3s_image} did not become ready: {error}\n"
             f"continuing with the stand-in for k3s; {releases.REGISTRY_VARIABLE}=none skips this attempt"

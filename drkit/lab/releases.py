@@ -22,6 +22,7 @@ from ruamel.yaml import YAML
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.state import write_durably
 from drkit.lab.packages import KUBERNETES_VERSION
+from drkit.lab.stand_in_policy import check_stand_in_allowed
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
 REGISTRY_VARIABLE = "DRKIT_LAB_REGISTRY"
 """A mirror to pull all releases from, or ``none`` to run the stand-ins."""
 NO_REGISTRY = "none"
-REAL_VARIABLE = "DRKIT_LAB_REAL"
-"""With ``1``, the lab fails where it would otherwise use a stand-in."""
 
 _log = logging.getLogger(__name__)
 
@@ -82,19 +81,6 @@ CNPG = PublishedImage(
 TRAEFIK = PublishedImage(name="Traefik", repository="library/traefik", tag="v3.6.12")
 
 
-def check_stand_in_allowed(release: PublishedImage, reason: str) -> None:
-    """Check that a stand-in may replace ``release``. Call this wherever the lab chooses one.
-
-    Raises:
-        PreflightFailed: the user requires the real releases.
-    """
-    if os.environ.get(REAL_VARIABLE, "") not in {"", "0"}:
-        raise PreflightFailed(
-            f"{REAL_VARIABLE} forbids the stand-in for {release.name}: {reason}",
-            f"make the release available to a new lab, or unset {REAL_VARIABLE}",
-        )
-
-
 def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> str | None:
     """Pull a release and return its image's name. Return None, after reporting why, if the stand-in must run.
 
@@ -104,7 +90,7 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
     """
     mirror = os.environ.get(REGISTRY_VARIABLE, "")
     if mirror == NO_REGISTRY:
-        check_stand_in_allowed(release, f"{REGISTRY_VARIABLE} is {NO_REGISTRY}")
+        check_stand_in_allowed(release.name, f"{REGISTRY_VARIABLE} is {NO_REGISTRY}")
         return None
     if mirror and not _MIRROR.fullmatch(mirror):
         raise UsageError(
@@ -122,7 +108,7 @@ def pull(engine: DockerClient, release: PublishedImage, reporter: Reporter) -> s
     if errors:
         _log.info("pulling %s: %s", reference, errors[-1])
         cause = str(errors[-1]).rpartition(": ")[2]  # Go puts the root cause last
-        check_stand_in_allowed(release, f"cannot pull {reference}: {cause}")
+        check_stand_in_allowed(release.name, f"cannot pull {reference}: {cause}")
         reporter.note(f"using the stand-in for {release.name}: cannot pull {reference}: {cause}")
         return None
     return reference
@@ -242,7 +228,7 @@ def choose_components(engine: DockerClient, files: LabFiles, reporter: Reporter)
     operator = RealOperator(**recorded["operator"]) if recorded["operator"] else None
     for release, chosen in ((CNPG, custom or operator), (TRAEFIK, recorded["traefik"])):
         if chosen is None:
-            check_stand_in_allowed(release, "the lab was created with it")
+            check_stand_in_allowed(release.name, "the lab was created with it")
     return WorkloadComponents(operator=custom or operator, traefik=recorded["traefik"])
 
 
@@ -263,6 +249,6 @@ def _pull_operator(engine: DockerClient, reporter: Reporter) -> RealOperator | N
         manifest = manifest.replace(CNPG.reference(), image)
         return RealOperator(patch_operator_manifest(manifest, image), image)
     except (OSError, http.client.HTTPException, PreflightFailed) as error:
-        check_stand_in_allowed(CNPG, f"cannot use its manifest {url}: {error}")
+        check_stand_in_allowed(CNPG.name, f"cannot use its manifest {url}: {error}")
         reporter.warn(f"using the stand-in for CloudNativePG: cannot use its manifest {url}: {error}")
         return None

@@ -287,7 +287,7 @@ def test_drills(lab_owner: Reader, workload: Lab, lab_user: LabUser) -> None:
     runner.wait_until_healthy()
 
 
-def test_restore_of_a_cluster(
+def test_restore(
     reader: Reader, lab_user: LabUser, docker_engine: DockerClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The example needs a cluster that is lost, so it cannot use the shared lab."""

@@ -20,6 +20,7 @@ from drkit.lab.image_build import ensure_base, ensure_image, ensure_lab_node, en
 from drkit.lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
 from drkit.lab.k3s import standin_build
 from drkit.lab.lab_status import collect_status
+from drkit.lab.stand_in_policy import REAL_VARIABLE
 from drkit.lab.topology import LabSpec
 from drkit.lab.workload import artifacts
 from tests.support.lab.image_mirror import Mirror, serving
@@ -51,7 +52,7 @@ def mirror(docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.Monk
         monkeypatch.setenv(releases.REGISTRY_VARIABLE, running.address)
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         monkeypatch.setattr(releases, "MANIFEST_URL", f"http://{running.address}/cnpg.yaml")
-        for variable in (releases.MANIFEST_VARIABLE, releases.IMAGE_VARIABLE, releases.REAL_VARIABLE):
+        for variable in (releases.MANIFEST_VARIABLE, releases.IMAGE_VARIABLE, REAL_VARIABLE):
             monkeypatch.delenv(variable, raising=False)
         yield running
 
@@ -159,7 +160,7 @@ def test_pull_of_the_operator_needs_its_manifest(
 def test_real_lab_refuses_each_stand_in(
     mirror: Mirror, spec: LabSpec, docker_engine: DockerClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(releases.REAL_VARIABLE, "1")
+    monkeypatch.setenv(REAL_VARIABLE, "1")
     files = locate_lab_files(spec.name)
     with pytest.raises(PreflightFailed, match="for k3s: cannot pull"):
         lifecycle.up(docker_engine, spec, REPORTER)
@@ -184,9 +185,9 @@ def test_failing_k3s_is_replaced_by_the_stand_in(
 ) -> None:
     """The user gets k3s's own error and a working lab, and the next ``up`` does not try again."""
     serve_failing_program(mirror, releases.K3S, tmp_path)
-    monkeypatch.setenv(releases.REAL_VARIABLE, "1")
+    monkeypatch.setenv(REAL_VARIABLE, "1")
     assert "failed to find memory cgroup" in lab_user.run("up", "--agents", "0", name=spec.name, expect=16).err
-    monkeypatch.delenv(releases.REAL_VARIABLE)
+    monkeypatch.delenv(REAL_VARIABLE)
     result = lab_user.run("up", "--agents", "0", "--json", name=spec.name)
     assert "failed to find memory cgroup" in result.err
     assert "continuing with the stand-in" in result.err
