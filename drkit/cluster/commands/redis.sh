@@ -11,7 +11,7 @@ has() { cli info | grep -q "^$1"; }
 expect() {
     expected=$1; shift
     reply=$(cli "$@")
-    case $reply in "$expected"*) ;; *) fail "$1: $reply" ;; esac
+    case $reply in "$expected"*) ;; *) printf '%s\n' "$reply" >&2; fail "the server refused $1" ;; esac
 }
 
 probe() {
