@@ -68,22 +68,22 @@ def claim_spec(size: str) -> dict[str, Any]:
 
 def test_immutable_fields_are_named_without_their_values(new_cluster: Plane) -> None:
     sets = {"selector": {"matchLabels": {"app": "a"}}, "serviceName": "a", "replicas": 0}
-    running = {**pod("hidden-1"), "spec": {**pod("hidden-1")["spec"], "restartPolicy": "Always"}}
+    running = {**pod("private-1"), "spec": {**pod("private-1")["spec"], "restartPolicy": "Always"}}
     old = [
-        namespaced_object("batch/v1", "jobs", "Job", "job", spec={"suspend": True, "template": pod("hidden-1")}),
+        namespaced_object("batch/v1", "jobs", "Job", "job", spec={"suspend": True, "template": pod("private-1")}),
         namespaced_object("apps/v1", "statefulsets", "StatefulSet", "set", spec={**sets, "template": running}),
         namespaced_object("v1", "persistentvolumeclaims", "PersistentVolumeClaim", "claim", spec=claim_spec("2Mi")),
         namespaced_object("v1", "services", "Service", "service", spec={"ports": [{"port": 80}]}),
-        namespaced_object("v1", "pods", "Pod", "pod", spec=pod("hidden-1")["spec"]),
+        namespaced_object("v1", "pods", "Pod", "pod", spec=pod("private-1")["spec"]),
     ]
     desired = [
-        namespaced_object("batch/v1", "jobs", "Job", "job", spec={"suspend": True, "template": pod("hidden-2")}),
+        namespaced_object("batch/v1", "jobs", "Job", "job", spec={"suspend": True, "template": pod("private-2")}),
         namespaced_object(
             "apps/v1", "statefulsets", "StatefulSet", "set", spec={**sets, "serviceName": "b", "template": running}
         ),
         namespaced_object("v1", "persistentvolumeclaims", "PersistentVolumeClaim", "claim", spec=claim_spec("1Mi")),
         namespaced_object("v1", "services", "Service", "service", spec={"clusterIP": "None", "ports": [{"port": 80}]}),
-        namespaced_object("v1", "pods", "Pod", "pod", spec=pod("hidden-2")["spec"]),
+        namespaced_object("v1", "pods", "Pod", "pod", spec=pod("private-2")["spec"]),
         namespaced_object("v1", "configmaps", "ConfigMap", "other", data={"a": "b"}),
     ]
     restore_objects(new_cluster, SHOP, *old)
@@ -99,7 +99,7 @@ def test_immutable_fields_are_named_without_their_values(new_cluster: Plane) -> 
         ("Pod shop/pod", "spec.containers[name=main].env[name=PASSWORD].value"),
     ]:
         assert any(name in line and field in line for line in message.splitlines()), (name, message)
-    assert "hidden" not in message
+    assert "private" not in message
     assert new_cluster.api.get("/api/v1/namespaces/shop/configmaps/other")["data"] == {"a": "b"}
 
 
