@@ -317,9 +317,14 @@ def list_required_roles(session: SqlSession) -> list[str]:
 
 def list_owners(session: SqlSession) -> list[str]:
     """Return the roles that own objects in the database, except the bootstrap superuser."""
+    # pg_shdepend omits predefined roles, so the catalogs of objects that can hold code are read too.
     rows = session.execute(
-        """select distinct pg_get_userbyid(refobjid) from pg_shdepend join pg_database d on d.oid = dbid
-            where datname = current_database() and deptype = 'o' order by 1"""
+        """select distinct coalesce(nullif(pg_get_userbyid(id), 'pg_database_owner'), pg_get_userbyid(datdba))
+             from pg_database d, lateral (
+                  select refobjid from pg_shdepend where dbid = d.oid and deptype = 'o'
+                  union select typowner from pg_type union select proowner from pg_proc
+                  union select oprowner from pg_operator) as owners (id)
+            where datname = current_database() and id <> 10 order by 1"""
     )
     return [str(name) for (name,) in rows]
 

@@ -1,0 +1,26 @@
+"""The owner of a database tries to suppress the warning that a restore runs their code."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.support.postgres.dump_routes import back_up, start_server
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+OBJECTS = {
+    "table account": "(id int check (id > 0))",
+    "function trap()": "returns int language sql as 'select 1'",
+    "domain amount": "as int check (value > 0)",
+}
+
+
+def test_owner_cannot_hide_behind_a_predefined_role(lab_directory: Path, tmp_path: Path) -> None:
+    with start_server(lab_directory) as server:
+        server.create("create table trusted (id int)", "owner shop")
+        assert list(back_up(server.access(), tmp_path).entry.details["owners"]) == []
+        for name, definition in OBJECTS.items():
+            server.sql(f"set role pg_database_owner; create {name} {definition}")
+            assert list(back_up(server.access(), tmp_path).entry.details["owners"]) == ["shop"]
+            server.sql(f"drop {name}")
