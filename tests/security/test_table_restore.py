@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.restore.databases.single_table import TableRequest, restore_table
 from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -114,6 +116,73 @@ def test_expression_cannot_regain_privileges(server: CaseServer, tmp_path: Path,
         restore(server, prepare(server, tmp_path, attack))
     assert not was_called(server, "privileged_calls")
     assert server.sql("select to_regclass('back')") == [(None,)]
+
+
+def test_swapped_schema_gives_no_table_to_a_superuser(server: CaseServer, tmp_path: Path) -> None:
+    server.create("create table account as select 1 as id", "owner shop")
+    backup = back_up(server.access(), tmp_path)
+    server.sql("set role shop; create schema decoy; create table decoy.back (id int)")
+    with ThreadPoolExecutor(1) as pool, server.postgres.dsn(NAME).connect() as owner:
+        owner.execute("set role shop; begin; create table public.back ()")  # the restore has to wait for the name
+        restoring = pool.submit(restore, server, backup)
+        until(lambda: server.sql("select pid from pg_locks where not granted"))
+        server.sql("set role shop; alter schema public rename to moved; alter schema decoy rename to public")
+        owner.execute("rollback")
+        restoring.result()
+    owners = server.sql("select schemaname, tableowner = 'shop' from pg_tables where tablename = 'back' order by 1")
+    assert owners == [("moved", False), ("public", True)]
+    assert server.sql("select id from moved.back") == [(1,)]
+
+
+def test_swapped_type_runs_no_code_when_the_new_table_is_analyzed(server: CaseServer, tmp_path: Path) -> None:
+    server.create(
+        f"""set role shop; {SCHEMA} drop table account; create type span as enum ('[1,2]'); reset role;
+        create table account as select '[1,2]'::span""",
+        "owner shop",
+    )
+    backup = back_up(server.access(), tmp_path)
+    server.sql("""set role shop; alter type span rename to old_span;
+        create function distance(int, int) returns float8 immutable language sql as 'select public.trap()';
+        create type span as range (subtype = int, subtype_diff = distance)""")
+    assert restore(server, backup) == 1
+    server.sql("set role shop; analyze back")
+    assert not was_called(server, "privileged_calls")
+
+
+@pytest.mark.parametrize("theft", ["select private.maintain()", "select count(*)::int from private.email"])
+def test_temporary_role_enters_only_named_schemas(server: CaseServer, tmp_path: Path, theft: str) -> None:
+    attack = f"""set check_function_bodies = off;
+        create function length(varchar) returns int language sql as '{theft}'"""
+    backup = prepare(server, tmp_path, attack, owner="current_user")
+    server.sql("""create schema private; create table private.email as select 'a' as address;
+        create function private.maintain() returns int security definer language sql as 'select public.trap()'""")
+    with pytest.raises(RestoreFailed, match="permission denied for schema"):
+        restore(server, backup, "length(email) = 0")
+    assert restore(server, backup, "email in (table private.email)") == 1
+
+
+def test_expression_cannot_bypass_triggers(server: CaseServer, tmp_path: Path) -> None:
+    attack = """create function length(varchar) returns int language plpgsql
+        as 'begin insert into public.ledger values (1, 2); return 0; end'"""
+    backup = prepare(server, tmp_path, attack)
+    server.sql("create table ledger (id int unique, parent int references ledger (id)); grant insert on ledger to shop")
+    with pytest.raises(RestoreFailed, match="violates foreign key"):
+        restore(server, backup, "case paid when 1 then length(email) = 0 end")
+
+
+def test_objects_of_the_temporary_role_are_dropped_without_running_them(server: CaseServer, tmp_path: Path) -> None:
+    attack = """grant create on schema public to public;
+        create function length(varchar) returns int language plpgsql set search_path = public as $$ begin
+            create domain checked as int check (trap() = 0);
+            create table planted (id checked) partition by list ((id + trap()));
+            create table one partition of planted for values in (1); create table rest partition of planted default;
+            create index on planted ((id + trap())); create statistics sums on (id + trap()) from rest;
+            return 0;
+        end $$"""
+    backup = prepare(server, tmp_path, attack, owner="current_user")
+    assert restore(server, backup, "case paid when 1 then length(email) = 0 end") == 1
+    assert server.sql("select to_regclass('planted')") == [(None,)]
+    assert not was_called(server, "privileged_calls")
 
 
 def test_policy_neither_runs_nor_hides_rows(server: CaseServer, tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ together with the generated columns and the condition.
 from __future__ import annotations
 
 import re
+import secrets
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -92,20 +93,20 @@ def restore_table(database: TargetDatabase, origin: DumpOrigin, request: TableRe
             settings = owner_settings(source.details, owner=toc.text(table.owner), schema=old[0])
             if "lc_monetary" in source.details["session"]:
                 settings["lc_monetary"] = source.details["session"]["lc_monetary"]
-            data = [
-                replace(entry, copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
+            data = [  # the definition is a comment, which a table's name can end if pg_dump is older than August 2025
+                replace(entry, definition=b"", copy=_COPY_TARGET.sub(f"COPY {_TEMP_TABLE}".encode(), entry.copy))
                 for entry in toc.entries
                 if entry.kind == TABLE_DATA and toc.name(entry) in row_counts
             ]
             columns = _columns(toc, table)
             fill = restricted_script(
-                choose_role(session, toc.text(table.owner)),
+                choose_role(session, toc.text(table.owner), schema=old[0]),
                 _insert_sql(columns, alias=old[1], condition=request.where or "true"),
                 settings=settings,
                 relations=f"{_TEMP_TABLE}, {_NEW_TABLE_VIEW}",
                 condition=request.where,
             )
-            before = _create_sql(columns, _quote(new)) + _ownership_sql(toc, table, _quote(new))
+            before = _create_sql(columns, new, owner=toc.text(table.owner))
             dump.run_atomically(program, data, before=before, after=_count_check_sql(sum(row_counts.values())) + fill)
         session.execute("set row_security = off")  # the owner may have added a policy by now
         scan = TableScan(statement=f"copy {_quote(new)} to stdout")
@@ -133,14 +134,23 @@ def _row_counts(source: SourceEntry, name: tuple[str, ...]) -> dict[tuple[str, .
     return counts
 
 
-def _create_sql(columns: Mapping[str, _Column], new: str) -> str:
+def _create_sql(columns: Mapping[str, _Column], new: Sequence[str], *, owner: str) -> str:
     """Return the statements that create the tables. They have no expression, which PostgreSQL would simplify."""
     dumped = [name for name, column in columns.items() if not column.expression]
+    # The schema's owner can swap it between two statements, but cannot prepare another table under a secret name.
+    table = _quote((new[0], f"drkit_{secrets.token_hex(16)}"))
+    # ANALYZE calls the function of a range type as the table's owner, and a type may have changed since the backup.
+    skip_statistics = "".join(
+        f"alter table {table} alter {name} set statistics 0;" for name, column in columns.items() if "." in column.type
+    )
     return f"""set local search_path = '';
         create table {_TEMP_TABLE} ({", ".join(f"{name} text" for name in dumped)});
         create type {_ROW_TYPE} as ({", ".join(f"{name} {columns[name].type}" for name in dumped)});
-        create table {new} ({", ".join(f"{name} {column.type}" for name, column in columns.items())});
-        create view {_NEW_TABLE_VIEW} as table {new};"""
+        create table {table} ({", ".join(f"{name} {column.type}" for name, column in columns.items())});
+        create view {_NEW_TABLE_VIEW} as table {table};
+        {skip_statistics}
+        {_ownership_sql(table, owner)}
+        alter table {table} rename to {quote_identifier(new[1])};"""
 
 
 def _insert_sql(columns: Mapping[str, _Column], *, alias: str, condition: str) -> str:
@@ -163,9 +173,8 @@ def _count_check_sql(expected: int) -> str:
     )
 
 
-def _ownership_sql(toc: Toc, table: TocEntry, new: str) -> str:
+def _ownership_sql(new: str, owner: str) -> str:
     """Return the statements that give the new table to the original's owner, and to no other role."""
-    owner = toc.text(table.owner)
     body = f"""declare grantee text; begin
         for grantee in select distinct case a.grantee when 0 then 'public' else a.grantee::regrole::text end
                 from pg_class, aclexplode(relacl) a where oid = {quote_literal(new)}::regclass and a.grantee <> relowner
