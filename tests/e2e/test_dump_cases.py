@@ -90,7 +90,7 @@ def _create_case(case_server: CaseServer, case: str) -> str:
         if exists or case != "many_large_objects"
     ],
 )
-def test_restore(
+def test_case_is_restored(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, case: str, route: str, exists: bool
 ) -> None:
     script = _create_case(old_server, case)
