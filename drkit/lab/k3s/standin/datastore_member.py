@@ -185,7 +185,8 @@ def start_etcd(server: DatastoreMember, children: ComponentProcesses) -> Etcdctl
         FatalError: etcd cannot start or join, or the bootstrap data conflicts.
     """
     paths.DB.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if (paths.ETCD / "member").exists():
+    has_data = (paths.ETCD / "member").exists()
+    if has_data:
         member = _existing_member(server)
     elif server.settings.server:
         member = _joining_member(server, children)
@@ -197,7 +198,13 @@ def start_etcd(server: DatastoreMember, children: ComponentProcesses) -> Etcdctl
     paths.RESET_FLAG.unlink(missing_ok=True)
     children.start("etcd", components.etcd_args(member, server.settings.etcd_arg))
     store = local_etcd()
-    wait_for("etcd", store.is_healthy, children)
+
+    def is_ready() -> bool:
+        if has_data and server.settings.server:  # each time, because the peer may start later than this server
+            _check_membership(server, member.name)
+        return store.is_healthy()
+
+    wait_for("etcd", is_ready, children)
     _save_bootstrap_if_missing(store, server.password)
     return store
 
@@ -208,8 +215,6 @@ def _existing_member(server: DatastoreMember) -> components.EtcdStartup:
     if stored is not None:
         reconcile_bootstrap(stored)
     server.issue_certificates()
-    if server.settings.server:
-        _check_membership(server, name)
     return components.EtcdStartup(name, server.address, f"{name}={server.peer_url}", new_cluster=False)
 
 
