@@ -187,8 +187,9 @@ def test_programs_for_cloudnativepg_leave_postgres_alone(servers: Servers, name:
     kube = client.connect(kubeconfig.load_kubeconfig(Path(servers.lab["kubeconfig"])))
     database = PodDatabase(kube, NAMESPACE, f"{name}-0", "postgres")
     database.connect().close()
-    with database.dump(0, ["--table=pages"]) as running:
+    with database.dump(0, ["--table=public.pages"]) as running:
         dump = read(running)
+        running.finish()
     for as_file in (False, True):
         assert database.pg_restore(0).run(["--clean"], [dump], len(dump), as_file=as_file)[0] == 0
     with database.poll("select 1") as running:
