@@ -103,7 +103,9 @@ def test_interrupted_program_leaves_no_process(container: Container, script: str
 
 
 def test_end_of_a_pipeline_does_not_commit_interrupted_input(container: Container) -> None:
-    assert container.interrupt(["sh", "-c", "sleep 600 | { read -r line; echo committed; }"]) == ""
+    producer = "until [ -e started ]; do :; done; exec sleep 600"
+    consumer = ": >started; read -r line; echo committed"
+    assert container.interrupt(["sh", "-c", f"({producer}) | ({consumer})"]) == ""
 
 
 def test_interrupted_preset_runs_nothing_but_its_cleanup(container: Container) -> None:
