@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.kube.manifest_export import Exported
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
 
 SHOP = "/api/v1/namespaces/shop"
 VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from drkit.lab.postgres import LabPostgres
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(COLD_START_SECONDS)]
+pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 
 NAMESPACE, NODE = "pid-1", "agent-1"
 _POSTGRES = """install -d -o postgres /controller/run

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import json
 import shlex
-import subprocess
 import uuid
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from tests.support.site import PASSPHRASE, CommandResult, Site, finish
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
+    import subprocess
     from collections.abc import Iterator
 
     from docker import DockerClient
@@ -46,8 +46,6 @@ patches:
 """
 """A patch declared only at restore time. Neither the backup nor k3s's own CoreDNS has this value."""
 SPARES = ("spare-1", "spare-2")
-_IMAGES = "/var/lib/rancher/k3s/agent/images"
-"""The directory from which k3s imports images at startup (docs.k3s.io/installation/airgap)."""
 
 
 @dataclass(frozen=True)
@@ -176,15 +174,11 @@ def spare_machines(
 
 def _create_spare(engine: DockerClient, topology: LabTopology, lab: Lab, name: str, *, workload: bool) -> Any:
     key = Path(lab["ssh"]["key"]).with_suffix(".pub").read_text()
-    spec = running_lab.ExtraNode(name, uuid.uuid4().hex[:8], (key,))
+    images = workload_images(engine, lab) if workload else None
+    spec = running_lab.ExtraNode(name, uuid.uuid4().hex[:8], (key,), images=images)
     container = running_lab.create_node(engine, topology, spec, PlainReporter())
     running_lab.power_on(container)
     container.reload()
-    if not workload:
-        return container
-    archive = workload_images(engine, lab)
-    subprocess.run(["docker", "exec", str(container.name), "mkdir", "-p", _IMAGES], check=True)
-    subprocess.run(["docker", "cp", str(archive), f"{container.name}:{_IMAGES}/workload.tar"], check=True)
     return container
 
 
