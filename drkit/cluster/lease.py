@@ -104,7 +104,7 @@ class HeldLease:
         """Release the lease. If the API is unreachable, leave it to expire."""
         self._stopped.set()
         self._thread.join()
-        with suppress(DrkitError):
+        with suppress(DrkitError), process.cleaning_up():
             if not self.lost:
                 self._update({"holderIdentity": "", "renewTime": _micro_time(self._clock)})
 

@@ -363,7 +363,8 @@ class ClaimAccess:
             self._create(pod)
             yield self._wait_for_mount(fields.name(pod), claim, writable=writable)
         finally:
-            self._delete(fields.name(pod))
+            with process.cleaning_up():
+                self._delete(fields.name(pod))
 
     def _pods(self) -> list[Object]:
         pods = list_if_served(self.api, self._pods_path)

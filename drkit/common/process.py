@@ -20,6 +20,7 @@ import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -54,6 +55,7 @@ _waits: dict[object, Callable[[], None]] = {}
 _children_lock = threading.Lock()
 _Value = TypeVar("_Value")
 _stopping = threading.Event()
+_cleaning_up = ContextVar("cleaning_up", default=False)
 _interrupted = threading.Event()
 _spawner = ThreadPoolExecutor(max_workers=1, thread_name_prefix="spawner")
 
@@ -249,7 +251,17 @@ def thread_pool(workers: int, name: str) -> Iterator[ThreadPoolExecutor]:
 
 def is_stopping() -> bool:
     """Return whether drkit is shutting down, in which case errors from children are expected."""
-    return _stopping.is_set()
+    return _stopping.is_set() and not _cleaning_up.get()
+
+
+@contextmanager
+def cleaning_up() -> Iterator[None]:
+    """Let this thread wait and send API requests during a shutdown, to revert a change. The deadline still holds."""
+    token = _cleaning_up.set(True)
+    try:
+        yield
+    finally:
+        _cleaning_up.reset(token)
 
 
 def note_interrupt() -> None:
@@ -271,7 +283,9 @@ def clear_interrupt() -> None:
 
 def pause(seconds: float) -> None:
     """Sleep, but raise ``KeyboardInterrupt`` as soon as drkit shuts down."""
-    if _stopping.wait(seconds):
+    if _cleaning_up.get():
+        time.sleep(seconds)
+    elif _stopping.wait(seconds):
         raise KeyboardInterrupt
 
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from tests.support.site import Site
 
+pytestmark = pytest.mark.slow
+
 
 _WAITING = "select 1 from pg_stat_activity where datname = %s and wait_event_type = 'Lock'"
 _COMMAND = """import sys, threading

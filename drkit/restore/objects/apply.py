@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from drkit.cluster.manifests.apply_order import ApplyPhase, backend_namespaces, can_be_operator
+from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.restore.nodes.stale_objects import CLUSTERS
 from drkit.restore.objects import apply_object, owners, readiness
@@ -147,7 +148,8 @@ class _ApplyRun:
                     self._api.patch(restriction.path, lift)
                     self._retry(entries)
             finally:
-                self._api.patch(restriction.path, reinstate)
+                with process.cleaning_up():
+                    self._api.patch(restriction.path, reinstate)
 
     def _retry(self, entries: Sequence[ObjectEntry]) -> None:
         backoff = PollBackoff(_EXEMPTION_SECONDS)

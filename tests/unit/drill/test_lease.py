@@ -15,6 +15,7 @@ from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
+from drkit.common import process
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
@@ -237,3 +238,13 @@ def test_api_without_leases_is_an_error(api_server: MemoryApi) -> None:
     api_server.fail("leases", times=20, status=404)
     with pytest.raises(KubeRefused), acquire_lease(connect(api_server.access, FAIL_FAST_LIMITS), "drill"):
         raise AssertionError
+
+
+@pytest.mark.usefixtures("isolated_child_processes")
+def test_lease_is_released_during_a_shutdown(api_server: MemoryApi) -> None:
+    api = connect(api_server.access, FAIL_FAST_LIMITS)
+    with acquire_lease(api, "restore", timing=QUICK):
+        process.stop_all()
+        with pytest.raises(KeyboardInterrupt):
+            read_holder(api)
+    assert lease_spec(api_server)["holderIdentity"] == ""
