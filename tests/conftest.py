@@ -118,7 +118,7 @@ def _hetzner_openapi() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def lab_directory() -> Iterator[Path]:
     """Yield a directory that unprivileged servers can enter, unlike pytest's temporary directories."""
-    directory = Path(tempfile.mkdtemp(prefix="drkit-tests-"))
+    directory = Path(tempfile.mkdtemp())  # short, because the path of a socket has at most 107 bytes
     directory.chmod(0o755)
     yield directory
     shutil.rmtree(directory, ignore_errors=True)
