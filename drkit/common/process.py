@@ -97,6 +97,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
     cwd: str | None = None,
     log_arguments: bool = True,
     large_buffers: bool = False,
+    name: str = "",
 ) -> subprocess.Popen[bytes]:
     """Start ``argv`` as a child that the kernel kills if drkit dies.
 
@@ -109,6 +110,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
         user: an unprivileged user to run as; requires root.
         log_arguments: false for a command that the user wrote, which may contain a secret.
         large_buffers: enlarge a C program's stdin and stdout buffers. It would otherwise use a pipe 4 kB at a time.
+        name: the program's name in messages, if ``argv[0]`` is only its interpreter.
 
     Raises:
         FileNotFoundError: the program does not exist.
@@ -140,7 +142,7 @@ def spawn(  # noqa: PLR0913 - the options of Popen
             return child
 
     child = _spawner.submit(start).result()
-    _starts[child] = argv[0].rpartition("/")[2], time.monotonic()
+    _starts[child] = name or argv[0].rpartition("/")[2], time.monotonic()
     # Mask first: a quoted or shortened secret would no longer match.
     words = (word if len(word) <= _MAX_LOGGED_ARGUMENT else f"{word[:40]}…" for word in map(mask_credentials, argv))
     _logger.info("process %d: %s", child.pid, shlex.join(words) if log_arguments else f"{argv[0]} …")
@@ -311,6 +313,7 @@ def run(
     pass_fds: Iterable[int] = (),
     user: str | None = None,
     log_arguments: bool = True,
+    name: str = "",
 ) -> Completed:
     """Run ``argv`` to completion and return its result, whatever the exit status. See ``spawn`` for details.
 
@@ -322,11 +325,11 @@ def run(
         FileNotFoundError: the program does not exist.
     """
     feed = subprocess.DEVNULL if stdin is None else subprocess.PIPE
-    child = spawn(argv, env=env, stdin=feed, pass_fds=pass_fds, user=user, log_arguments=log_arguments)
+    child = spawn(argv, name=name, env=env, stdin=feed, pass_fds=pass_fds, user=user, log_arguments=log_arguments)
     try:
         stdout, stderr = child.communicate(stdin, timeout=deadline)
     except subprocess.TimeoutExpired:
-        raise DeadlineExceeded(f"{argv[0]} did not finish within {deadline:.0f} s and was stopped") from None
+        raise DeadlineExceeded(f"{name or argv[0]} did not finish within {deadline:.0f} s and was stopped") from None
     finally:
         stop(child)
     return Completed(child.returncode, stdout, stderr.decode(errors="replace"))

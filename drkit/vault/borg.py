@@ -375,7 +375,7 @@ class BorgVault:
     ) -> tuple[subprocess.Popen[bytes], process.TailReader]:
         try:
             with self._environment(delay) as (env, fds):
-                borg = process.spawn([*BORG, *arguments], env=env, pass_fds=fds, stdin=stdin)
+                borg = process.spawn([*BORG, *arguments], name="borg", env=env, pass_fds=fds, stdin=stdin)
         except BaseException:
             if delay is not None:
                 delay.close()
@@ -391,7 +391,7 @@ class BorgVault:
     def _run(self, arguments: Sequence[str], env: dict[str, str], fds: Sequence[int], deadline: float) -> bytes:
         timeout = deadline + self.repository.lock_wait  # waiting for the lock must not count as unreachable
         try:
-            result = process.run([*BORG, *arguments], deadline=timeout, env=env, pass_fds=fds)
+            result = process.run([*BORG, *arguments], name="borg", deadline=timeout, env=env, pass_fds=fds)
         except process.DeadlineExceeded as error:
             raise errors.VaultUnreachable(f"{self._label}: {error}", "check the network, then: drkit check") from error
         if not borg_command.succeeded(result.status):
