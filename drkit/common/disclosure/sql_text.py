@@ -50,7 +50,7 @@ def public_reason(message: str, sqlstate: str = "") -> str:
         return show_on_request(message, _RAISED)
     public = next(_NAMES_AND_WORDS.finditer(line))[0]
     if public != line:
-        ending = _KNOWN_ENDING.search(line)
+        ending = _KNOWN_ENDING.search(line) or _KNOWN_ENDING.search(message)  # a name can contain a newline
         public += HIDDEN + (ending[0] if ending else "")
     return show_on_request(message, public)
 
