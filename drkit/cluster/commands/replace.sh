@@ -1,6 +1,6 @@
 # Replace the live data, and revert it unless drkit confirms the result. Follows the preset.
 # The revert runs here, so it needs neither drkit nor the connection.
-saved= later= lock= must_revert= unchanged=
+saved= later= outdated= lock= must_revert= unchanged=
 
 warn() { printf 'warning %s\n' "$1" >&3; }
 
@@ -53,10 +53,20 @@ unprotected() {
     warn "$1"
 }
 
+is_from_last_hour() {
+    now=$(date +%s) && modified=$(date -r "$1" +%s) && [ "$modified" -le "$now" ] && [ $((now - modified)) -lt 3600 ]
+}
+
 # An earlier run could not revert, so its copy is the only complete one. Clients may have written since then.
+# An old copy is only kept: the user may have repaired the database and used it for weeks.
 finish_earlier_revert() {
     for earlier in "$on_volume" "$in_scratch"; do
         [ -f "$earlier" ] || continue
+        if ! is_from_last_hour "$earlier"; then
+            outdated=$earlier.old.${work##*.}
+            mv "$earlier" "$outdated"
+            continue
+        fi
         attempt backup_live >"$work/copy"
         if [ "$result" = 0 ]; then
             keep_copy ".${work##*.}"
@@ -99,6 +109,7 @@ conclude() {
     fi
     [ -z "$lock" ] || rm -f "$lock.work" "$lock"
     [ -z "$later" ] || outcome="the data as found after the earlier load is in $later${outcome:+; $outcome}"
+    [ -z "$outdated" ] || outcome="the data from before an earlier, failed load is in $outdated${outcome:+; $outcome}"
     [ -z "$outcome" ] || printf '\ndrkit: %s\n' "$outcome" >&2 || :
 }
 
@@ -121,7 +132,7 @@ replace() {
     read -r verdict
     [ "$verdict" = commit ] || { exec 2>&3; exit 0; }
     trap '' TERM PIPE URG
-    must_revert= later=
+    must_revert= later= outdated=
     set +f
     rm -f "$in_scratch"* "$on_volume"*
 }

@@ -45,7 +45,7 @@ copy_files() {
 # The file keeps its owner and mode.
 empty() { rm -f "$1-wal" "$1-shm" "$1-journal"; : >"$1"; }
 
-# The copy is one transaction, so its failure changes nothing.
+# The copy is one transaction, so an error changes nothing. A signal can arrive after the commit.
 restore() {
     unchanged=yes
     if is_damaged "$1"; then
@@ -54,11 +54,12 @@ restore() {
         unchanged=
         empty "$1"
     fi
+    unchanged_so_far=$unchanged
+    unchanged=
     case $tool in
     */sqlite3) "$tool" -bail "$1" '.timeout 60000' ".restore '$dump'" ;;
     *) copy_with_python "$dump" "$1" ;;
-    esac
-    unchanged=
+    esac || { [ $? -gt 128 ] || unchanged=$unchanged_so_far; exit 1; }
 }
 
 save() {

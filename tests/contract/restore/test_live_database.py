@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -82,6 +85,21 @@ def test_half_loaded_data_never_replaces_the_saved_copy(pod: CommandPod, entry: 
     assert later.read_text() == "written since\n"
 
 
+@pytest.mark.parametrize("days", [-1, 21])
+def test_old_copy_never_replaces_newer_data(pod: CommandPod, entry: SourceEntry, data: Path, days: int) -> None:
+    data.with_name("on-backup").write_text("kill -9 $PPID; exit 1")
+    assert pod.restore(entry)
+    (saved,) = pod.scratch.glob("drkit-saved-*")
+    os.utime(saved, (0, time.time() - days * 86400))
+    data.with_name("on-backup").write_text("exit 1")
+    data.write_text("repaired and used since\n")
+    (reason,) = pod.restore(entry)
+    assert data.read_text() == "repaired and used since\n"
+    (old,) = pod.scratch.iterdir()
+    assert str(old) in reason
+    assert old.read_text() == "live\n"
+
+
 def test_copy_is_kept_while_the_revert_fails(pod: CommandPod, entry: SourceEntry, data: Path) -> None:
     for name in ("on-backup", "on-live"):
         data.with_name(name).write_text("echo hunter2 >&2; exit 1")
@@ -120,3 +138,21 @@ def test_damaged_sqlite_file_is_replaced_and_kept(pod: CommandPod, data: Path, d
     assert not pod.restore(entry)
     assert pod.result["rows"] == 1
     assert b"".join(path.read_bytes() for path in data.parent.glob("*.drkit-damaged")) == damaged
+
+
+def test_sqlite_load_that_is_killed_after_its_commit_is_reverted(pod: CommandPod, data: Path) -> None:
+    """The checkpoint that follows the commit takes as long as the load."""
+    programs = data.with_name("bin")
+    programs.mkdir()
+    for name in ("sh", "cat", "rm", "mktemp", "head", "wc", "sleep", "mkfifo", "chmod", "mv", "sync", "sed"):
+        (programs / name).symlink_to(pod.run("which", name))
+    python = programs / "python3"
+    python.write_text(f'#!/bin/sh\n"{sys.executable}" "$@" && case $3 in */dump) kill -9 $$ ;; esac')
+    python.chmod(0o700)
+    pod.env["PATH"] = str(programs)
+    with closing(sqlite3.connect(data)) as app:
+        app.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes AS SELECT 'backup' AS note")
+        entry = pod.back_up(preset="sqlite", path=str(data))
+        app.executescript("UPDATE notes SET note = 'live'")
+        assert "the previous data is in place" in pod.restore(entry)[0]
+        assert app.execute("SELECT note FROM notes").fetchall() == [("live",)]
