@@ -45,9 +45,7 @@ def start_watchdog() -> None:
 @contextmanager
 def interruptible(report: Callable[[Interrupted], None]) -> Iterator[None]:
     """Turn signals into ``KeyboardInterrupt``. The watchdog calls ``report`` if it ends the process in the block."""
-    for number in _SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves it
-            signal.signal(number, _interrupt)
+    _set_handler(_interrupt)
     _reporters.append(report)
     try:
         yield
@@ -70,9 +68,15 @@ def reverting() -> Iterator[None]:
         _reverts.discard(token)
 
 
-def _interrupt(number: int, _: object) -> None:
+def _set_handler(handler: Callable[[int, object], None]) -> None:
+    for number in _SIGNALS:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as nohup leaves it
+            signal.signal(number, handler)
+
+
+def _interrupt(*_: object) -> None:
     # A second signal must not interrupt the cleanup. Child processes would inherit SIG_IGN.
-    signal.signal(number, lambda *_: None)
+    _set_handler(lambda *_: None)
     if "drkit.common.process" in sys.modules:  # otherwise nothing could swallow the exception yet
         sys.modules["drkit.common.process"].note_interrupt()
     raise KeyboardInterrupt

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import signal
 import socket
 import subprocess
@@ -10,6 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.cluster.kube.client import connect
+from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
+from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.processes import descendants, is_alive
 from tests.support.site import finish
@@ -44,6 +49,7 @@ def revert(**_):
             ready()
             threading.Event().wait()
         finally:
+            ready()
             print(input(), file=sys.stderr)
 
 shutdown.start_watchdog()
@@ -59,6 +65,11 @@ def assert_stops(child: subprocess.Popen[str], number: int = signal.SIGTERM) -> 
     assert result.status == 130, result.err
     until(lambda: not any(map(is_alive, children)), 10)
     return str(result.json()["error"]["message"])
+
+
+def use_api(site: Site, url: str) -> None:
+    cluster = f"{{name: shop, vaults: [databases], kubeconfig: {kubeconfig(site.path, url)}}}"
+    site.config.write_text(site.config.read_text().replace("{name: shop}", cluster))
 
 
 @pytest.fixture
@@ -98,18 +109,57 @@ def test_wait_for_a_silent_server_ends(
     if peer == "database":
         (site.path / "from-0.dsn").write_text(f"postgresql://{address}/shop?connect_timeout=600")
     if peer == "api":
-        cluster = f"{{name: shop, vaults: [databases], kubeconfig: {kubeconfig(site.path, f'http://{address}')}}}"
-        site.config.write_text(site.config.read_text().replace("{name: shop}", cluster))
+        use_api(site, f"http://{address}")
     child = site.start(command, "--json")
     with silent_server.accept()[0]:
         assert assert_stops(child, number).startswith("interrupted")
 
 
-def start_command(site: Site, function: str) -> subprocess.Popen[str]:
-    argv, pipe = [sys.executable, "-c", _COMMAND, function], subprocess.PIPE
-    child = subprocess.Popen(argv, env=site.env(), stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+def wait_for_message(child: subprocess.Popen[str], text: str) -> None:
     assert child.stderr is not None
-    assert child.stderr.readline() == "ready\n"
+    assert any(text in line for line in child.stderr)
+
+
+def test_waits_for_the_locks_of_a_vault_end(site: Site, small_database: str) -> None:
+    site.write({"shop": small_database})
+    site.config.write_text(site.config.read_text().replace("lock_wait: 2", "lock_wait: 100"))
+    site.run("backup")
+    (file,) = site.path.glob("state/**/vault-*.lock")
+    with file.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        child = site.start("backup", "--json")
+        wait_for_message(child, "waiting for vault")
+        assert "cleanup" not in assert_stops(child)
+
+    holder = site.vault / "lock.exclusive/another-machine.1-0"
+    holder.parent.mkdir()
+    holder.touch()
+    os.utime(site.vault, (0, 0))
+    child = site.start("backup", "--json")
+    until(lambda: site.vault.stat().st_mtime)  # Borg has prepared its own lock
+    assert "cleanup" not in assert_stops(child)
+    assert holder.exists()
+
+
+def test_wait_for_the_lease_ends(site: Site) -> None:
+    patch = "{apiVersion: apps/v1, kind: Deployment, metadata: {namespace: shop, name: web}, spec: {replicas: 2}}"
+    site.write({"shop": "postgres"}, extra_yaml=f"patches: [{patch}]")
+    with memory_api() as server:
+        server.resources.append(resource("leases", "Lease", "coordination.k8s.io"))
+        use_api(site, server.url)
+        api = connect(server.access)
+        with acquire_lease(api, "drill", timing=LeaseTiming(renew_interval=600)):
+            holder = read_holder(api)
+            child = site.start("harden", "--json")
+            wait_for_message(child, "is held by drill")
+            assert "cleanup" not in assert_stops(child)
+            assert read_holder(api) == holder
+
+
+def start_command(site: Site, function: str) -> subprocess.Popen[str]:
+    argv, pipe = ["env", "--default-signal=HUP", sys.executable, "-c", _COMMAND, function], subprocess.PIPE
+    child = subprocess.Popen(argv, env=site.env(), stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+    wait_for_message(child, "ready")
     return child
 
 
@@ -117,4 +167,12 @@ def test_deadline_ends_any_wait_but_a_revert(site: Site) -> None:
     with start_command(site, "revert") as reverting:
         reverting.terminate()
         assert assert_stops(start_command(site, "thread")) == "interrupted; the cleanup did not finish in time"
-        assert reverting.communicate("reverted\n", timeout=10)[1].startswith("reverted\n")
+        assert reverting.communicate("reverted\n", timeout=10)[1].startswith("ready\nreverted\n")
+
+
+def test_another_signal_does_not_interrupt_a_revert(site: Site) -> None:
+    with start_command(site, "revert") as child:
+        child.terminate()
+        wait_for_message(child, "ready")
+        child.send_signal(signal.SIGHUP)
+        assert child.communicate("reverted\n", timeout=10)[1].startswith("reverted\n")
