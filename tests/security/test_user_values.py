@@ -13,11 +13,13 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.manifests.object_diff import diff_objects
+from drkit.common.disclosure.command_output import public_command_output
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
 from drkit.common.disclosure.sql_text import public_messages, public_statement
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.postgres.sql_session import StatementFailed
 from tests.support import builders
+from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api
 from tests.support.kube.command_pod import command_pod
 from tests.support.postgres.dump_routes import CaseServer, start_server
@@ -106,6 +108,62 @@ def test_refused_rows_and_a_differing_comment_are_only_named(site: Site, databas
     assert "comment differs" in restored.out
     assert restored.out.replace("\n", "").isprintable()
     assert any(f"--table {shlex.quote(TABLE)}" in item["retry"] for item in restored.json()["partial"])
+
+
+@pytest.mark.slow
+def test_jobs_notifications_and_plans_have_no_values(
+    site: Site, database: Callable[..., str], absent_database: Callable[..., str]
+) -> None:
+    source = database(REFUSED_OBJECTS + REFUSED_ROWS)
+    with site.connect(source) as connection:
+        connection.execute(f"alter database {source} set app.jwt = '{VALUE}'")
+    notify = "notify: {urls: [{env: NOTIFY_URL}], ping: {verify-deep: {env: PING_URL}}}"
+    site.write({"shop": source}, targets={"shop": absent_database()}, vault=", schedule: 0 3 * * *", extra_yaml=notify)
+    with sink() as receiver:
+        site.environment |= {"NOTIFY_URL": f"json://{receiver.address}/", "PING_URL": f"http://{receiver.address}/ping"}
+        results = [
+            site.run("schedule", "once", "backup/databases"),
+            site.run("schedule", "once", "verify-deep", expect=13),
+            site.run("restore", "--to", "spare", "--plan", "--json", "--verbose"),
+            site.run("support-bundle"),
+        ]
+    assert "does not exist" in results[1].err
+    assert {request.path for request in receiver.sent if "does not exist" in request.body} == {"/", "/ping/fail"}
+    assert VALUE not in f"{results}{receiver.sent}"
+    assert files_with_value(site) == []
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        'must be able to SET ROLE "app"',
+        'could not translate host name "db" to address: Name or service not known',
+        'server certificate for "a" does not match host name "db"',
+        'extension "vector" has no installation script nor update path for version "0.8.0"',
+        'number of requested standby connections exceeds "max_wal_senders" (currently 10)',
+        'user mapping for "app" already exists for server "bucket"',
+        'partition "a" would overlap partition "b"',
+        'operator family "ops" does not exist for access method "gin"',
+    ],
+)
+def test_common_errors_that_quote_only_names_stay_complete(message: str) -> None:
+    assert public_messages(message) == message
+
+
+@pytest.mark.parametrize(
+    ("template", "cause"),
+    [
+        ('pg_dump: error: FATAL:  password {} for user "app"', "authentication failed"),
+        ('pg_dump: error: FATAL:  database "wiki" {}', "does not exist"),
+        ("pg_dump: error: aborting because of {}", "server version mismatch"),
+        ("pg_restore: error: ERROR:  {} for schema public", "permission denied"),
+        ("Failed: dial tcp 127.0.0.1:27017: connect: {}", "connection refused"),
+        ("Failed: write /tmp/dump: {}", "no space left on device"),
+        ("1:M # {}", "Can't handle RDB format version 12"),
+    ],
+)
+def test_output_of_a_command_keeps_common_causes(template: str, cause: str) -> None:
+    assert public_command_output(f"{template.format(cause)} {VALUE}").startswith(f"its output: {cause}, <hidden> (")
 
 
 @pytest.mark.parametrize("route", ["dsn", "pod"])

@@ -82,6 +82,9 @@ undo() {
 
 tick() {
     ticks=$((ticks + 1))
-    if [ "$ticks" -gt 1800 ] || ! kill -0 "$source"; then fail "cannot load the snapshot: $(tail -n 5 "$work/log")"; fi
+    if [ "$ticks" -gt 1800 ] || ! kill -0 "$source"; then
+        tail -n 5 "$work/log" >&2
+        fail "cannot load the snapshot"
+    fi
     sleep 1
 }

@@ -10,15 +10,17 @@ _OWN_PREFIX = "drkit: "
 """Marks the messages of drkit's scripts."""
 _KNOWN_PHRASES = (
     SYSTEM_ERRORS,
-    r"not found|syntax error|Killed",
+    r"not found|syntax error|Killed|timed out|timeout|out of memory|Authentication failed",
+    # PostgreSQL
+    r"does not exist|no password supplied|server version mismatch|must be owner|too many clients|depend on it",
     # MariaDB and MySQL
-    r"ERROR \d{4} \(\w{5}\)(?: at line \d+)?|[Ee]rror:? \d{4}|Access denied|Can't connect|Lost connection|gone away",
+    r"ERROR \d{4} \(\w{5}\)(?: at line \d+)?|error:? \d{4}|Access denied|Can't connect|Lost connection|gone away",
     r"Duplicate entry|Unknown (?:database|collation|column|storage engine)|doesn't exist|already exists|is full",
     # Redis, MongoDB and SQLite
-    r"NOAUTH|WRONGPASS|NOPERM|LOADING|unknown command|Authentication failed|Unauthorized|duplicate key",
+    r"NOAUTH|WRONGPASS|NOPERM|LOADING|unknown command|Can't handle RDB format version \d+|Unauthorized|duplicate key",
     r"database is locked|disk image is malformed|not a database|unable to open database|readonly database",
 )
-_KNOWN = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)")
+_KNOWN = re.compile(rf"\b(?:{'|'.join(_KNOWN_PHRASES)})(?!\w)", re.IGNORECASE)
 
 
 def public_command_output(output: str) -> str:

@@ -19,6 +19,7 @@ _KINDS_OF_NAMES = (
     "relation|table|column|constraint|index|view|sequence|schema|database|tablespace|role|user|function|type|domain"
     "|extension|collation|locale|locale name:|encoding|configuration|dictionary|parameter|server|wrapper|language"
     "|method|class|trigger|policy|rule|publication|subscription|slot|file|directory|library|socket|host|server at"
+    "|partition|family|SET ROLE|mapping for|host name|certificate for|for version|connections exceeds"
 )
 _NAMES_AND_WORDS = re.compile(rf"""(?:(?:\b(?:{_KINDS_OF_NAMES}) |\.)".*?"(?=[ :,.()]|$)|\w'\w|[^"'`«»„“])*""")
 _KNOWN_ENDING = re.compile(
