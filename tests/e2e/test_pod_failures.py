@@ -48,7 +48,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 Lab = dict[str, Any]
 DATABASE_NAMESPACE, JOB, DATABASE = "postgres", "drkit-databases", "bulky"
 _PODS = "app.kubernetes.io/component=databases"
-_TIMEOUT_SECONDS = 900
+_TIMEOUT_SECONDS = 300
 """A generous limit for operations that take one minute on an idle machine."""
 # The rows are random because Borg does not upload data that it already has.
 _FILL = """
@@ -263,7 +263,8 @@ def test_second_job_waits_for_the_lock_of_a_running_pod(jobs: BackupCronJob) -> 
 
 
 @WITH_CLAIM
-def test_deleted_service_account_fails_the_pod_until_it_is_recreated(jobs: BackupCronJob) -> None:
+def test_deleted_service_account_fails_the_backup_until_it_is_recreated(jobs: BackupCronJob) -> None:
+    """A sealed partial backup completes its Job, so that Kubernetes does not repeat it."""
     before = jobs.points()
     job = jobs.start_with_new_data()
     with jobs.box.paused_mid_write():
@@ -274,9 +275,9 @@ def test_deleted_service_account_fails_the_pod_until_it_is_recreated(jobs: Backu
         assert result.status == 0, result.err
         until(lambda: _api_status(jobs.lab, token) == 401, _TIMEOUT_SECONDS, 1)
     try:
-        until(lambda: _phase(jobs.lab, pod) == "Failed", _TIMEOUT_SECONDS, 1)
+        jobs.assert_completes(job)
         output = jobs.logs(job)
-        assert _exit_code(jobs.lab, pod) == 3, output
+        assert "failure: partial failure" in output
         assert "401" in output
         assert "ServiceAccount" in output
         assert token not in output
@@ -285,7 +286,7 @@ def test_deleted_service_account_fails_the_pod_until_it_is_recreated(jobs: Backu
         accounts = [obj for obj in yaml.safe_load_all(jobs.manifest) if obj["kind"] == "ServiceAccount"]
         recreated = kubectl(jobs.lab, "apply", "--server-side", "-f", "-", stdin=yaml.safe_dump_all(accounts))
         assert recreated.status == 0, recreated.err
-    jobs.assert_completes(job)
+    jobs.assert_completes(jobs.start_job())
     assert max(jobs.points().values(), key=lambda point: point["created"])["complete"]
 
 
@@ -303,13 +304,6 @@ def _exec(lab: Lab, pod: dict[str, Any], *argv: str) -> str:
     result = kubectl(lab, "exec", "-n", NAMESPACE, pod["metadata"]["name"], "--", *argv)
     assert result.status == 0, result.err
     return result.out
-
-
-def _exit_code(lab: Lab, pod: dict[str, Any]) -> int:
-    current = get_object(lab, "pod", pod["metadata"]["name"], NAMESPACE)
-    assert current is not None
-    [container] = current["status"]["containerStatuses"]
-    return int(container["state"]["terminated"]["exitCode"])
 
 
 def _is_running(lab: Lab, pod: dict[str, Any]) -> bool:
