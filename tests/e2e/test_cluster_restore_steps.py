@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = pytest.mark.hours
+pytestmark = pytest.mark.slow
 
 RESTORE = "20260301t120000z-abc123"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"

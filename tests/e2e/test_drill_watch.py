@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 QUICK = LeaseTiming(duration=2, renew_interval=0.3, poll_interval=0.1)
 _SLICE = {
     "apiVersion": "discovery.k8s.io/v1",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.kube.manifest_export import Exported
 
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 SHOP = "/api/v1/namespaces/shop"
 VOLUMES, CLAIMS, SERVICES = "/api/v1/persistentvolumes", f"{SHOP}/persistentvolumeclaims", f"{SHOP}/services"
@@ -298,7 +298,6 @@ def test_dry_run_does_not_reject_what_a_restore_can_create(exported: Exported, o
     assert dry_run_objects(old_cluster.api, exported.manifests).refused == ()
 
 
-@pytest.mark.slow
 def test_pod_security_is_not_lifted_for_controllers(exported: Exported, new_cluster: Plane) -> None:
     kind, pod = next(item for item in exported.restorable if fields.name(item[1]) == "root")
     namespace = select_objects(exported.restorable, [parse_selector("manifests/-/Namespace/shop")])

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from tests.support.kube.manifest_export import Exported
 
 
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 JOBS, STATEFUL_SETS = "/apis/batch/v1/namespaces/shop/jobs", "/apis/apps/v1/namespaces/shop/statefulsets"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/shop/leases"

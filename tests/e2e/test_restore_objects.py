@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 # Building the control plane needs the same tools as the lab.
-pytestmark = [pytest.mark.hours, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PREFIX = "old"
 

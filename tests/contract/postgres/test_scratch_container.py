@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ import pytest
 
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
+from drkit.common.state import owned_directory
 from drkit.postgres.scratch import container
 from tests.support.postgres.stand_in_image import docker, require_docker
 
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from drkit.postgres.scratch.server import ScratchServer
 
 
-pytestmark = [pytest.mark.docker, pytest.mark.hours]
+pytestmark = [pytest.mark.docker, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -71,22 +73,18 @@ def test_container_and_volumes_are_removed(image: str, postgres: LabPostgres) ->
 
 
 @pytest.fixture
-def leftover_containers(image: str) -> Iterator[dict[str, str]]:
-    """Create containers owned by a dead process, a live process and a process on another host."""
-    with subprocess.Popen(["true"]) as exited:
-        pass
-    namespace = Path("/proc/self/ns/pid").stat().st_ino
-    owners = {
-        "dead": f"{namespace}.{exited.pid}",
-        "living": f"{namespace}.{os.getpid()}",
-        "elsewhere": f"{namespace + 1}.{exited.pid}",
-    }
-    containers = {
-        kind: docker("create", "--label", f"{container.LABEL}={owner}", image, "true").stdout.strip()
-        for kind, owner in owners.items()
-    }
-    yield containers
-    docker("rm", "--force", *containers.values())
+def leftover_containers(image: str, tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Create containers whose workspace is unlocked, locked, and in another directory."""
+    parent = Path(tempfile.gettempdir())
+    unlocked = Path(tempfile.mkdtemp(prefix=f"drkit-{os.getpid()}-"))
+    with owned_directory(parent, "drkit-1-") as locked:
+        workspaces = {"dead": unlocked, "living": locked, "elsewhere": tmp_path / f"{unlocked.name}-elsewhere"}
+        for path in workspaces.values():
+            created = docker("create", "--name", path.name, "--label", container._label(path.parent), image, "true")
+            assert created.returncode == 0, created.stderr
+        yield {kind: path.name for kind, path in workspaces.items()}
+        docker("rm", "--force", *(path.name for path in workspaces.values()))
+        locked.rmdir()
 
 
 def test_only_containers_of_dead_processes_are_removed(
