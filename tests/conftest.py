@@ -264,3 +264,11 @@ def operator_stand_in(workload: dict[str, Any]) -> None:
     """Limit a test to a shared lab that runs the stand-in for CloudNativePG."""
     if get_object(workload, "deployment", STAND_IN_DEPLOYMENT, "cnpg-system") is None:
         not_applicable("the lab runs the real CloudNativePG")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _own_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep tests out of the user's state, where the id of an earlier lab's vault would refuse the next one."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield

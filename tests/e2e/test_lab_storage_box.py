@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -68,7 +69,9 @@ def test_backup_verify_and_restore_work_with_the_append_only_key(
 
 
 def test_generated_configuration_reaches_the_storage_box(lab: Lab, site: Site) -> None:
-    result = site.run("points", "--config", str(lab["config"]), "--json", expect=10)
+    config = Path(lab["config"]).with_name("unused.yaml")  # other tests have created the lab's own repositories
+    config.write_text(Path(lab["config"]).read_text().replace("/./k3s-", "/./unused-"))
+    result = site.run("points", "--config", str(config), "--json", expect=10)
     assert "does not exist" in result.json()["error"]["message"].lower()
 
 
