@@ -78,6 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _start_order(item: pytest.Item) -> tuple[bool, ...]:
     if item.get_closest_marker("docker") is not None:
+        # A contract suite requests the fixture at run time, for its parameter "lab".
         return ("lab" in getattr(item, "fixturenames", ()) or "[lab" in item.name,)
     return tuple(not item.nodeid.startswith(prefix) for prefix in _LONGEST_FIRST)
 

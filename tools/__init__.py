@@ -1,1 +1,1 @@
-"""TODO."""
+"""Scripts that set up the checkout and build the documentation."""
