@@ -37,22 +37,22 @@ drill: ## kill the lab's PostgreSQL primary and measure how long users would hav
 PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 # More processes than cores, because many tests wait for servers.
 # A crashed worker ends the run: xdist can wait forever after it has replaced one.
-WITHOUT_DOCKER = tools/tmp-in-memory $(PYTEST) -m 'not docker' --junit-xml=build/$@.xml \
+IN_PARALLEL = tools/tmp-in-memory $(PYTEST) -m 'not (docker or alone)' --junit-xml=build/$@.xml \
 	--numprocesses=3 --dist=loadfile --max-worker-restart=0
-# One at a time: a second lab starves the first.
-WITH_DOCKER = $(PYTEST) -m docker --junit-xml=build/$@-docker.xml
+# A second lab would starve the first.
+ONE_AT_A_TIME = $(PYTEST) -m 'docker or alone' --junit-xml=build/$@-serial.xml
 
 test: lint docs ## lint, run the quick tests, and lose and restore a cluster
 	@tools/prometheus || echo 'NOT TESTED: the alert rules, which need promtool' >&2
-	@$(WITHOUT_DOCKER) --stage=quick
+	@$(IN_PARALLEL) --stage=quick
 	@tools/engine
-	@$(WITH_DOCKER) --stage=quick
+	@$(ONE_AT_A_TIME) --stage=quick
 
 test-slow: setup ## run what CI runs after `make test`
 	@tools/prometheus
-	@$(WITHOUT_DOCKER) --stage=slow
+	@$(IN_PARALLEL) --stage=slow
 	@tools/engine
-	@$(WITH_DOCKER) --stage=slow
+	@$(ONE_AT_A_TIME) --stage=slow
 
 test-hours: setup ## run what CI does not run
 	@tools/engine

@@ -201,6 +201,7 @@ def bound_extension(old_server: CaseServer) -> Iterator[str]:
     script.unlink()
 
 
+@pytest.mark.alone
 @both_routes
 def test_extension_bound_to_the_database_name(
     old_server: CaseServer, new_server: CaseServer, tmp_path: Path, bound_extension: str, route: str

@@ -126,6 +126,7 @@ def test_unchecked_text_does_not_enter_a_utf8_database(source: CaseServer, targe
     assert target.sql("table word") == [("grün",)]
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("exists", [False, True])
 def test_tables_of_extensions(
     source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path], exists: bool
@@ -143,6 +144,7 @@ def test_tables_of_extensions(
     assert target.sql("table option order by 1") == [("initial",), ("own",)]
 
 
+@pytest.mark.alone
 def test_missing_extension_stops_the_restore_only_if_tables_need_it(
     source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
 ) -> None:
