@@ -31,7 +31,7 @@ from drkit.common.process import PipedProcess
 from drkit.common.text_format import first_lines
 from drkit.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
 from drkit.postgres import extensions, fingerprints, roles, system_catalog, table_digests
-from drkit.postgres.connection import libpq_environment
+from drkit.postgres.connection import Login, libpq_environment
 from drkit.postgres.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.postgres.load_dump import DumpLoad
 from drkit.postgres.pg_restore import LocalPgRestore, StoredDump
@@ -356,6 +356,10 @@ def _load_and_digest(
         blocks = checked_blocks(vault, source, task)
         return blocks if archived else _tee_to_digester(blocks, to_script, source, archived)
 
+    def log_in(login: Login) -> tuple[LocalPgRestore, PsycopgSession]:
+        dsn = target.with_login(login)
+        return LocalPgRestore(pg_restore, dsn), PsycopgSession(dsn.connect())
+
     with ExitStack() as stack:
         directory = None
         if source.details["dump_format"] == DIRECTORY_FORMAT:
@@ -366,8 +370,7 @@ def _load_and_digest(
             archived.update(_digest_output("pg_restore", argv, process.clean_environment(), source))
         dump = stack.enter_context(closing(StoredDump(directory or read, source.size)))
         load = DumpLoad(dump, LocalPgRestore(pg_restore, target), session, source.details)
-        load.create_tables()
-        load.fill_tables(jobs=1)
+        load.load_in_sections(log_in, jobs=1)
     return load.result, archived
 
 

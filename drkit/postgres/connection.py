@@ -48,6 +48,14 @@ _APPLY_SAFE_SETTINGS = (
 )
 
 
+@dataclass(frozen=True)
+class Login:
+    """A role and its password."""
+
+    user: str
+    password: str = field(repr=False)
+
+
 @dataclass(frozen=True, repr=False)
 class Dsn:
     """A parsed connection string: libpq's parameters without the password, and the password."""
@@ -80,6 +88,11 @@ class Dsn:
 
     def with_database(self, name: str) -> Dsn:
         return replace(self, parameters={**self.parameters, "dbname": name})
+
+    def with_login(self, login: Login) -> Dsn:
+        return replace(
+            self, parameters={**self.parameters, "dbname": self.database, "user": login.user}, password=login.password
+        )
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
         """Open a connection in autocommit mode.

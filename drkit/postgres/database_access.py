@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import psycopg
 
     from drkit.common.errors import DrkitError
-    from drkit.postgres.connection import Dsn
+    from drkit.postgres.connection import Dsn, Login
     from drkit.postgres.pg_restore import PgRestore
     from drkit.postgres.sql_session import ManagedSession, QueryResult, TableScan
 
@@ -211,6 +211,9 @@ class NetworkDatabase:
     def with_database(self, database: str) -> NetworkDatabase:
         return replace(self, dsn=self.dsn.with_database(database))
 
+    def with_login(self, login: Login) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_login(login))
+
     def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
         self.pg_restore(major)
 
@@ -285,6 +288,8 @@ class DatabaseServer(Protocol):
         ...
 
     def with_database(self, database: str) -> DatabaseServer: ...
+
+    def with_login(self, login: Login) -> DatabaseServer: ...
 
     def connect(self) -> ManagedSession:
         """Open a session. Raises ``SourceFailed``."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ from drkit.postgres.dump_format import (
     split_expressions,
     statement_entry,
 )
+from drkit.postgres.entry_runner import EntryRunner, LogIn, needs_load_role, open_restricted_runner
 from drkit.postgres.refused_rows import (
     NOT_VALID,
     RowObstacle,
@@ -59,6 +61,10 @@ _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate
 _DISABLED_SUBSCRIPTION = (
     "subscription {name} is disabled; check its slot on the publisher, then run: ALTER SUBSCRIPTION {name} ENABLE;"
     " ALTER SUBSCRIPTION {name} REFRESH PUBLICATION WITH (copy_data = false)"
+)
+_UNRESTRICTED = (
+    "code of the database's owners ran with a superuser's privileges, because the server refused the login of a"
+    " temporary role; check pg_hba.conf"
 )
 _HIDDEN_HINT = "-- the hidden values are in the dump: drkit restore --into DIR"
 _RELOAD_HINT = "extract the dump (drkit restore --into DIR), then load these rows: pg_restore --data-only --table"
@@ -140,10 +146,12 @@ class DumpLoad:
             self.result.warnings.append("the restored objects also get the default privileges of the prepared database")
         self._schemas = SchemaPrivileges(session, dump.toc, details)
         self._early_ids: set[int] = set()
+        self._needs_load_role = needs_load_role(dump.toc, session)
+        self._runner = EntryRunner(dump, program, session)
 
     def try_in_transaction(self) -> bool:
         """Load everything or nothing, and return whether PostgreSQL accepted it."""
-        if find_late_tables(self._toc):
+        if self._needs_load_role or find_late_tables(self._toc):
             return False
         if not any(entry.has_data for entry in self._toc.entries):
             self._dump.verify()
@@ -159,8 +167,28 @@ class DumpLoad:
             self.result.warnings += self._schemas.describe_differences()
         return status == 0
 
-    def create_tables(self) -> None:
-        """Restore everything that precedes the rows."""
+    def load_in_sections(self, log_in: LogIn, *, jobs: int, before_rows: Callable[[], None] = lambda: None) -> None:
+        """Restore everything that PostgreSQL accepts.
+
+        Args:
+            before_rows: may inspect ``result`` once the tables exist, and raise an error to end the load.
+        """
+        direct = self._runner
+        with ExitStack() as stack:
+            if self._needs_load_role:
+                runner = stack.enter_context(open_restricted_runner(self._dump, self._program, self._session, log_in))
+                self._runner = runner or direct
+                self.result.warnings += [] if runner else [_UNRESTRICTED]
+            self._create_tables()
+            before_rows()
+            self._fill_tables(jobs=jobs)
+            self._report(self._runner.finish())
+        self._runner = direct
+        self._schemas.revoke_lent()
+        self.result.warnings += self._schemas.describe_differences()
+        self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
+
+    def _create_tables(self) -> None:
         self._schemas.prepare()
         # An administrator may have prepared a schema for extensions.
         prepared = {name for (name,) in self._session.execute("select nspname from pg_namespace")} - {"public"}
@@ -177,9 +205,9 @@ class DumpLoad:
         self._report(errors)
         self._report_differences()
 
-    def fill_tables(self, *, jobs: int) -> None:
+    def _fill_tables(self, *, jobs: int) -> None:
         """Restore the rows and everything that follows them."""
-        jobs = min(jobs, count_free_connections(self._session) - 1)
+        jobs = min(jobs, count_free_connections(self._runner.table_session()) - 1)
         late_tables = find_late_tables(self._toc)
         late = [entry for entry in self._section(DATA) if self._toc.name(entry) in late_tables]
         data = [entry for entry in self._section(DATA) if self._toc.name(entry) not in late_tables]
@@ -197,9 +225,6 @@ class DumpLoad:
             errors = self._repeat_all(errors)
         self._report(self._split_refused_grants(self._refresh_refused_views(self._repeat_with_path(errors))))
         self._validate_early_constraints()
-        self._schemas.revoke_lent()
-        self.result.warnings += self._schemas.describe_differences()
-        self._report(self._run(list(filter(_is_event_trigger, self._toc.entries))))
 
     def drop_objects(self, *, since: int) -> None:
         """Drop the dump's objects. Extensions stay, because an administrator may have prepared them.
@@ -229,7 +254,7 @@ class DumpLoad:
         return [entry for entry in entries if entry.kind not in _PRIVILEGES and not _is_event_trigger(entry)]
 
     def _adapt(self, entry: TocEntry) -> TocEntry:
-        return self._adapter.adapt(entry, freeze=not self.result.refused)
+        return self._runner.protect(self._adapter.adapt(entry, freeze=not self.result.refused))
 
     def _run(self, entries: Sequence[TocEntry]) -> list[RestoreError]:
         if not entries:
@@ -237,22 +262,22 @@ class DumpLoad:
         if all(entry.has_data for entry in entries):  # repeated ones come in any order, but a stream cannot go back
             positions = {number: position for position, number in enumerate(self._entries)}
             entries = sorted(entries, key=lambda entry: positions[entry.id])
-        status, stderr = self._dump.run(self._program, [self._adapt(entry) for entry in entries])
-        pg_restore.require_completed(status, stderr)
-        return pg_restore.parse_errors(stderr)
+        return self._runner.run([self._adapt(entry) for entry in entries])
 
     def _run_in_parallel(self, entries: list[TocEntry], kinds: Sequence[str], jobs: int) -> list[TocEntry]:
         """Restore the entries of these kinds, and return all entries that remain, including the refused ones."""
-        parallel_entries = [self._adapt(entry) for entry in entries if entry.kind in kinds]
+        ids = {entry.id for entry in entries if entry.kind in kinds and self._runner.runs_with_tables(entry)}
+        parallel_entries = [self._adapt(entry) for entry in entries if entry.id in ids]
         if min(jobs, len(parallel_entries)) <= 1:
             return entries
         # The tables are not created again. pg_restore needs their entries to avoid lock conflicts between its jobs.
         tables = [entry for entry in self._section(PRE_DATA) if entry.kind == "TABLE"]
         options = (f"--jobs={jobs}", "--section=data", "--section=post-data")
-        status, stderr = self._dump.run(self._program, [*tables, *parallel_entries], *options, parallel=True)
+        program = self._runner.table_program()
+        status, stderr = self._dump.run(program, [*tables, *parallel_entries], *options, parallel=True)
         pg_restore.require_completed(status, stderr)
         refused = pg_restore.refused_ids(stderr)
-        return [entry for entry in entries if entry.kind not in kinds or entry.id in refused]
+        return [entry for entry in entries if entry.id not in ids or entry.id in refused]
 
     def _entry(self, error: RestoreError) -> TocEntry | None:
         return self._entries.get(error.entry_id or 0)
@@ -278,7 +303,9 @@ class DumpLoad:
         repeated = {error.statement for error in remaining}
         others = [error for error in errors if error.entry_id is None and error.statement not in repeated]
         return remaining + [
-            error for error in others if not error.statement or try_statement(self._session, error.statement)
+            error
+            for error in others
+            if not error.statement or try_statement(self._runner.table_session(), error.statement)
         ]
 
     def _repeat_early(self, errors: list[RestoreError], is_early: Callable[[RestoreError], bool]) -> list[RestoreError]:
@@ -294,7 +321,11 @@ class DumpLoad:
         """Validate the constraints that read a materialized view or needed a privilege before those were restored."""
         for item in list(self.result.refused):
             was_early = _NOT_POPULATED in item.reason or item.reason.startswith(_DENIED)
-            if was_early and item.reason.endswith(NOT_VALID) and not try_statement(self._session, item.statement):
+            if (
+                was_early
+                and item.reason.endswith(NOT_VALID)
+                and not try_statement(self._runner.table_session(), item.statement)
+            ):
                 self.result.refused.remove(item)
 
     def _repeat_with_path(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -352,7 +383,7 @@ class DumpLoad:
             errors = remaining
 
     def _restore_obstacle(self, obstacle: RowObstacle, entry: TocEntry) -> None:
-        if failure := restore_obstacle(self._session, obstacle, self._adapter.settings(entry)):
+        if failure := restore_obstacle(self._runner.table_session(), obstacle, self._adapter.settings(entry)):
             self.result.refused.append(RefusedObject(what=obstacle.name, reason=failure[0], statement=failure[1]))
 
     def _reload_refused_rows(self, errors: list[RestoreError]) -> list[RestoreError]:
@@ -368,7 +399,9 @@ class DumpLoad:
                 (obstacle, entry)
                 for entry, error in refused
                 if progress or not error.is_bad_input
-                for obstacle in remove_obstacles(self._session, self._toc.name(entry), error, last_resort=not progress)
+                for obstacle in remove_obstacles(
+                    self._runner.table_session(), self._toc.name(entry), error, last_resort=not progress
+                )
             ]
             if not (obstacles or progress):
                 break
@@ -396,7 +429,8 @@ class DumpLoad:
                 remaining.append(error)
                 continue
             copy = replace(entry, copy=self._toc.encode(self._adapter.settings(entry)) + entry.copy)
-            if lost := load_accepted_rows(self._dump, self._program, copy):
+            program = self._runner.table_program() if self._runner.runs_with_tables(entry) else self._program
+            if lost := load_accepted_rows(self._dump, program, self._runner.protect(copy)):
                 self._report_rows(entry, error.reason, lost)
         return remaining
 
@@ -438,7 +472,7 @@ class DumpLoad:
 
     def _report_entry(self, entry: TocEntry, reason: str) -> None:
         name = ".".join(filter(None, self._toc.name(entry)))
-        statement = self._toc.text(entry.definition).strip()
+        statement = f"{self._toc.text(entry.definition).strip()} {self._runner.owner_statement(entry)}".strip()
         if entry.kind == "COMMENT":
             self.result.warnings.append(f"skipped the comment on {self._toc.text(entry.tag)}: {reason}")
             return
@@ -450,7 +484,7 @@ class DumpLoad:
         advice = f"{_RELOAD_HINT} {shlex.quote(self._toc.text(entry.tag))}" if entry.kind == TABLE_DATA else ""
         if entry.kind in ("FK CONSTRAINT", "CHECK CONSTRAINT"):
             definition = self._toc.standard_strings(self._toc.text(entry.definition).strip())
-            validation = add_not_valid(self._session, definition)
+            validation = add_not_valid(self._runner.table_session(), definition)
             reason, statement = (f"{reason} {NOT_VALID}", validation) if validation else (reason, statement)
         kind = {TABLE_DATA: "rows of", "FK CONSTRAINT": "foreign key", "ACL": "privileges on"}.get(entry.kind)
         what = f"{kind or entry.kind.lower()} {name}"

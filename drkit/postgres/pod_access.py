@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import select
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Self
 
@@ -18,14 +18,14 @@ from drkit.cluster.cnpg import CONTAINER
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
 from drkit.postgres import sql_session
-from drkit.postgres.connection import APPLICATION_NAME, SAFE_SETTINGS
+from drkit.postgres.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
 from drkit.postgres.database_access import CUSTOM_FORMAT
 from drkit.postgres.pg_restore import MESSAGE_ENVIRONMENT, SESSION_OPTIONS, indent_imitations, pg_restore_command
 from drkit.postgres.roles import Globals
 from drkit.postgres.sql_session import StatementFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from drkit.cluster.kube.api import PodExecutor, PodProcess
@@ -50,6 +50,8 @@ printf '%s%s\\n%s%s' "$marker" "$status" "$errors" "$marker" &
 cat >/dev/null
 wait
 """
+
+_READ_PASSWORD_SCRIPT = 'read -r PGPASSWORD && export PGPASSWORD && exec "$@"'  # noqa: S105 - not a password
 
 _SOCKET_DIRECTORY = "/controller/run"
 _USER = "postgres"
@@ -133,6 +135,8 @@ class PodDatabase:
     database: str
     dump_format: str = CUSTOM_FORMAT
     application: str = field(default=APPLICATION_NAME, kw_only=True)
+    login: Login | None = field(default=None, kw_only=True)
+    """Another user than the superuser, for ``connect`` and ``pg_restore``."""
 
     @property
     def display_name(self) -> str:
@@ -149,7 +153,7 @@ class PodDatabase:
         argv.remove("PGTZ=UTC")
         argv = [word.replace("-c search_path= ", "") if word.startswith("PGOPTIONS=") else word for word in argv]
         with ExitStack() as stack:
-            running = stack.enter_context(self._execute(terminate_on_eof(argv), stdin=True))
+            running = stack.enter_context(self._start_client(terminate_on_eof(argv)))
             session = sql_session.PsqlSession(running, stack.pop_all().close)
         try:
             session.execute("set search_path = ''; set timezone = 'UTC'")
@@ -200,6 +204,9 @@ class PodDatabase:
     def with_database(self, database: str) -> Self:
         return replace(self, database=database)
 
+    def with_login(self, login: Login) -> Self:
+        return replace(self, login=login)
+
     def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - the pod's programs have the server's version
         if dump_format != CUSTOM_FORMAT:
             raise PreflightFailed(
@@ -225,7 +232,7 @@ class PodDatabase:
 
     def pg_restore(self, major: int) -> PodPgRestore:  # noqa: ARG002 - the pod has one version
         return PodPgRestore(
-            start=lambda argv: self._execute(argv, stdin=True),
+            start=self._start_client,
             program=self._client_command(
                 *pg_restore_command(["pg_restore"], self.database), options=SESSION_OPTIONS, **MESSAGE_ENVIRONMENT
             ),
@@ -238,6 +245,15 @@ class PodDatabase:
 
     def _execute(self, argv: Sequence[str], *, stdin: bool = False) -> AbstractContextManager[PodProcess]:
         return self.kube.execute(self.namespace, self.pod, CONTAINER, argv, stdin=stdin)
+
+    @contextmanager
+    def _start_client(self, argv: Sequence[str]) -> Iterator[PodProcess]:
+        """Start a program that reads stdin. A password precedes its input, because arguments are logged."""
+        prefix = ["sh", "-c", _READ_PASSWORD_SCRIPT, "login"] if self.login else []
+        with self._execute([*prefix, *argv], stdin=True) as running:
+            if self.login:
+                running.write(f"{self.login.password}\n".encode())
+            yield running
 
     def _client_command(self, program: str, *arguments: str, options: str = "", **variables: str) -> list[str]:
         """Return a command that connects through variables, since a name argument may be read as a DSN."""
@@ -252,4 +268,6 @@ class PodDatabase:
             "LC_ALL": "C.UTF-8",
             **variables,
         }
+        if self.login:  # the socket admits only the superuser, and only that user may set lc_messages
+            environment |= {"PGHOST": "127.0.0.1", "PGUSER": self.login.user, "PGOPTIONS": f"{_SAFE_OPTIONS} {options}"}
         return ["env", *(f"{name}={value}" for name, value in environment.items()), program, *arguments]

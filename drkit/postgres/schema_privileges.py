@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from drkit.postgres.extensions import installed_versions
+from drkit.postgres.load_role import ROLE_PREFIX
 from drkit.postgres.sql_session import quote_identifier, quote_literal, try_statement
 
 if TYPE_CHECKING:
@@ -31,7 +32,10 @@ select nspname, pg_get_userbyid(nspowner), coalesce(r.rolname, ''), privilege_ty
  where nspname <> 'information_schema' and nspname !~ '^pg_'
    and (getdatabaseencoding() <> 'SQL_ASCII' or nspname !~ '[^ -~]') order by 1, 3, 4"""
 """Leaves out the names that may be invalid in the session's encoding."""
-_IS_CLOSED = "select 1 from pg_database where datname = current_database() and datconnlimit = 0"
+_IS_CLOSED = f"""
+select 1 from pg_database d where datname = current_database() and (datconnlimit = 0 or not exists (
+    select from pg_roles r
+     where not rolsuper and rolname !~ '^{ROLE_PREFIX}' and has_database_privilege(r.oid, d.oid, 'connect')))"""  # noqa: S608 - a constant
 _IS_NOT_GRANTED = """
 select 1 from pg_namespace, pg_roles r where nspname = {schema} and rolname = {role} and r.oid <> nspowner
    and not rolsuper and (r.oid, {privilege}) not in (select grantee, privilege_type from aclexplode(nspacl))"""

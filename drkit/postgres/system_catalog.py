@@ -116,6 +116,7 @@ READ_ONLY = "default_transaction_read_only"
 FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
 """The spellings that ``drkit backup --final`` uses, and the setting of the user that each has replaced."""
 _LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
+_DEFAULT_GRANTS = [[None, "CONNECT", False], [None, "TEMPORARY", False]]
 _LIST_SETTINGS = frozenset(
     {
         "search_path",
@@ -343,6 +344,7 @@ def read_properties(session: SqlSession) -> Properties:
              from pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) a
             where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
     ).fetchall()
+    grants = [list(grant) for grant in privileges]
     settings = session.execute(
         """select r.rolname, s.setconfig from pg_catalog.pg_db_role_setting s
              join pg_catalog.pg_database d on d.oid = s.setdatabase
@@ -361,7 +363,7 @@ def read_properties(session: SqlSession) -> Properties:
         "connection_limit": catalog["datconnlimit"],
         "comment": comment,
         # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
-        "privileges": None if catalog["datacl"] is None else [list(grant) for grant in privileges],
+        "privileges": None if catalog["datacl"] is None or grants == _DEFAULT_GRANTS else grants,
         "settings": [[role, own] for role, values in settings if (own := _before_final_backup(values))],
     }
 

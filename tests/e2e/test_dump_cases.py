@@ -366,7 +366,7 @@ def test_other_roles_cannot_use_the_staging_database(
     new_server.clear()
     new_server.sql(f"create database {staging} owner shop", "postgres")
     backup.load(new_server.access())
-    with pytest.raises(psycopg.OperationalError, match="too many connections"):
+    with pytest.raises(psycopg.OperationalError, match="permission denied for database"):
         new_server.postgres.dsn(staging, user="shop", password="shop-password").connect()
     backup.restore(new_server.access())
     new_server.access(user="shop").connect().close()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from drkit.common import process
@@ -27,6 +28,8 @@ from drkit.postgres.sql_session import (
     try_statement,
 )
 from drkit.restore.databases.staging_database import (
+    admit_all_roles,
+    admit_granted_roles,
     database_exists,
     drop_staging,
     find_marker,
@@ -44,6 +47,7 @@ from drkit.restore.databases.target_database import (
     MAX_LISTED_OBJECTS,
     database_session,
     fetch_one,
+    log_in,
     maintenance_session,
     require_empty,
     retry_on_failover,
@@ -343,7 +347,7 @@ class _DatabaseLoad:
             except _NeedsFinalName:
                 drop_staging(session, server)
                 _create_staging(session, server, self.database)
-                session.execute(f"alter database {staging} connection limit -1")
+                admit_all_roles(session, staging)
                 session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
                 return None
             except BaseException:
@@ -355,10 +359,8 @@ class _DatabaseLoad:
         staging = staging_server(self.server)
         names = (self.server.database, staging.database, "database")
         with _lock_database(staging) as session, self._open(staging, session) as load:
-            load.create_tables()
-            if any(name in item.reason for item in load.result.refused_extensions for name in names):
-                raise _NeedsFinalName
-            self._fill(load)
+            admit_granted_roles(session, staging.database)
+            self._load_in_sections(load, staging, session, database_names=names)
             return load.result
 
     def in_place(self) -> LoadResult:
@@ -380,8 +382,7 @@ class _DatabaseLoad:
     def _load_marked(self, session: SqlSession, load: DumpLoad) -> None:
         mark_unverified(session)
         try:
-            load.create_tables()
-            self._fill(load)
+            self._load_in_sections(load, self.server, session)
         except BaseException:
             with suppress(Exception):  # otherwise the marker stays, for --resume
                 terminate_stale_sessions(session, self.server)
@@ -390,15 +391,24 @@ class _DatabaseLoad:
                     remove_marker(session)
             raise
 
-    def _fill(self, load: DumpLoad) -> None:
+    def _load_in_sections(
+        self, load: DumpLoad, server: DatabaseServer, session: SqlSession, *, database_names: Sequence[str] = ()
+    ) -> None:
+        def before_rows() -> None:
+            if any(name in item.reason for item in load.result.refused_extensions for name in database_names):
+                raise _NeedsFinalName
+            _require_complete(self.server, load.result.refused, strict=self.strict)
+
+        load.load_in_sections(partial(log_in, server, self._major(session)), jobs=self.jobs, before_rows=before_rows)
         _require_complete(self.server, load.result.refused, strict=self.strict)
-        load.fill_tables(jobs=self.jobs)
-        _require_complete(self.server, load.result.refused, strict=self.strict)
+
+    def _major(self, session: SqlSession) -> int:
+        return max(system_catalog.server_major(session), client_major(self.database.source.details))
 
     @contextmanager
     def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
         source, origin = self.database.source, self.origin
-        program = server.pg_restore(max(system_catalog.server_major(session), client_major(source.details)))
+        program = server.pg_restore(self._major(session))
         with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
             yield DumpLoad(dump, program, session, source.details)
 

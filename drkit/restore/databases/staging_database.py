@@ -38,6 +38,17 @@ if TYPE_CHECKING:
 _VERIFIED_COMMENT = "drkit: verified"
 """WAL is replayed in order, so a promoted replica that has this comment also has all verified data."""
 _MARKER = "drkit_unverified"
+# Before version 17, no setting suspends an event trigger that is enabled ALWAYS.
+_REMOVE_MARKER = f"""do $$ declare
+    triggers name[] := array(
+        select evtname from pg_event_trigger where evtenabled = 'A' and pg_has_role(evtowner, 'usage'));
+    item name;
+begin
+    foreach item in array triggers loop execute format('alter event trigger %I disable', item); end loop;
+    drop schema if exists {_MARKER};
+    drop type if exists public.{_MARKER};
+    foreach item in array triggers loop execute format('alter event trigger %I enable always', item); end loop;
+end $$"""  # noqa: S608 - a constant
 _IN_USE_ATTEMPTS = 5
 """In each attempt PostgreSQL waits five seconds for other sessions to exit (``CountOtherDBBackends``)."""
 
@@ -113,6 +124,20 @@ def _in_use_error(session: SqlSession, server: DatabaseServer, error: StatementF
     return TargetNotEmpty(f"{server.display_name}: the staging database is in use: {error}", action)
 
 
+def admit_granted_roles(session: SqlSession, database: str) -> None:
+    """Replace the connection limit of a new staging database, which would also keep out the role that loads it."""
+    if not session.execute("select 1 where current_setting('is_superuser')::bool").fetchall():
+        return
+    session.execute(f"revoke connect on database {quote_identifier(database)} from public")
+    session.execute(f"alter database {quote_identifier(database)} connection limit -1")
+
+
+def admit_all_roles(session: SqlSession, database: str) -> None:
+    """Give a former staging database the default privileges."""
+    session.execute(f"alter database {quote_identifier(database)} connection limit -1")
+    session.execute(f"grant connect on database {quote_identifier(database)} to public")
+
+
 def mark_unverified(session: SqlSession) -> None:
     """Mark an existing database as holding a load that is not verified yet, and that a resumed restore may drop."""
     # The user may have the privilege for only one of the two.
@@ -132,8 +157,7 @@ def find_marker(session: SqlSession) -> int:
 def remove_marker(session: SqlSession) -> None:
     """Remove the marker of ``mark_unverified``, if the database has it."""
     if find_marker(session):
-        session.execute(f"drop schema if exists {_MARKER}")
-        session.execute(f"drop type if exists public.{_MARKER}")
+        session.execute(_REMOVE_MARKER)
 
 
 def _run_exclusively(session: SqlSession, server: DatabaseServer, operation: Callable[[], object]) -> None:
@@ -205,7 +229,7 @@ def _rename(session: SqlSession, server: DatabaseServer, staging: str) -> None:
         # Check again: up to the rename, a restore on another machine could have swapped in an empty database.
         _require_verified(session, server, server.database)
         session.execute(f"comment on database {quote_identifier(server.database)} is null")
-        session.execute(f"alter database {quote_identifier(server.database)} connection limit -1")
+        admit_all_roles(session, server.database)
     except (StatementFailed, VerificationFailed):
         session.execute("rollback")
         raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -25,13 +26,16 @@ if TYPE_CHECKING:
     from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
     from drkit.cluster.kube.api import KubeClient, PodProcess
     from drkit.points.descriptor import SourceEntry
+    from drkit.postgres.connection import Login
     from drkit.postgres.database_access import DatabaseServer, RestoreDestination
+    from drkit.postgres.pg_restore import PgRestore
     from drkit.postgres.sql_session import ManagedSession, Row, SqlSession
 
 
 MAX_LISTED_OBJECTS = 5
 
 
+_OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")
 _ATTEMPTS = 4
 _PAUSE_SECONDS = 2.0
 _REPLICATION_TIMEOUT_SECONDS = 60.0
@@ -202,6 +206,36 @@ def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
         return
     assert first_error is not None  # noqa: S101 - every connection attempt failed
     raise first_error
+
+
+def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore, ManagedSession] | None:
+    """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
+
+    Raises:
+        RestoreFailed: only this database refuses the role, which its owner could have arranged.
+    """
+    restricted = server.with_login(login)
+    try:
+        session = restricted.connect()
+    except SourceFailed as error:
+        if _OUT_OF_CONNECTIONS.search(error.message) or _admits(restricted):
+            raise RestoreFailed(
+                f"the temporary role that loads the dump cannot connect: {error.message}",
+                "check the connection limits and pg_hba.conf, then repeat the command with --resume",
+            ) from error
+        return None
+    if fetch_one(session, "select session_user")[0] != login.user:  # a pooler may use one role for all clients
+        session.close()
+        return None
+    return restricted.pg_restore(major), session
+
+
+def _admits(server: DatabaseServer) -> bool:
+    try:
+        with maintenance_session(server):
+            return True
+    except PreflightFailed:
+        return False
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
 from drkit.restore.engine.step_graph import DatabaseDetails, PlannedSource, RestorePlan, RolesDetails, Step
-from drkit.restore.plan.rebuild_spec import PARTIAL
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -112,10 +111,9 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
 def owner_code_warnings(
     restore_plan: RestorePlan, sources: Iterable[SourceEntry], users: Mapping[str, str]
 ) -> list[str]:
-    """Warn about dumps that go into an existing server and may hold code of roles other than the restoring user.
+    """Warn about dumps that are loaded through a connection string and may hold code of other roles than its user.
 
-    PostgreSQL evaluates constraints and generated columns as the user who loads the rows. ``SET ROLE`` is no
-    protection, because that code can reset it.
+    A plan does not connect, so it cannot know whether ``drkit.postgres.load_role`` will be available.
 
     Args:
         users: the user in the connection string of each of the target's databases.
@@ -129,14 +127,14 @@ def owner_code_warnings(
         source.name
         for source in sources
         if source.kind == "database"
-        and (restore_plan.mode == PARTIAL or source.name in by_dsn)
+        and source.name in by_dsn
         and set(source.details.get("owners", source.details.get("roles", ()))) - {by_dsn.get(source.name)}
     ]
     if not names:
         return []
     warning = (
-        f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user; "
-        "if you do not trust them, restore into a server that holds nothing else"
+        f"loading {', '.join(names)} runs code of the database's owners with the privileges of the restoring user, "
+        "unless that user is a superuser and pg_hba.conf lets a new role log in with a password"
     )
     return [warning]
 
