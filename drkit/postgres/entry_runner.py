@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from drkit.postgres import pg_restore
+from drkit.postgres import entry_code, pg_restore
 from drkit.postgres.connection import Login
 from drkit.postgres.dump_format import DATA, TABLE_DATA
 from drkit.postgres.load_role import create_load_role
@@ -36,11 +36,8 @@ LogIn = Callable[[Login], tuple[pg_restore.PgRestore, ManagedSession] | None]
 """Connects to the database as another user. Returns ``None`` if the server admits no new roles."""
 
 _RELATIONS = ("TABLE", "VIEW", "MATERIALIZED VIEW", "SEQUENCE", "STATISTICS")
-_ROUTINES = ("FUNCTION", "PROCEDURE")
-_ONLY_PARSED = (*_ROUTINES, "AGGREGATE", "DOMAIN", "FOREIGN TABLE")
-"""Creating these may need a superuser, and runs code only if they match ``_EVALUATED``."""
-_EVALUATED = re.compile(rb"""'::(?:(?:"[^"]*")+|\w+)\.|INITCOND = |GENERATED ALWAYS AS \(""")
-"""A dump qualifies the type of a literal unless it is built in."""
+_ONLY_PARSED = (*entry_code.ROUTINES, "AGGREGATE", "DOMAIN", "FOREIGN TABLE")
+"""Creating these may need a superuser, and runs code only if ``entry_code.may_run_code``."""
 _TABLE_PARTS = (
     *("DEFAULT", "SEQUENCE OWNED BY", "TABLE ATTACH", "INDEX", "INDEX ATTACH"),
     *("CONSTRAINT", "CHECK CONSTRAINT", "FK CONSTRAINT", "TRIGGER", "RULE"),
@@ -50,7 +47,6 @@ _REFRESH = "MATERIALIZED VIEW DATA"
 """PostgreSQL runs the query as the view's owner, in a security-restricted operation."""
 _NEED_OWNERS = ("ACL", "DEFAULT ACL", _REFRESH)
 _LAST = (*_NEED_OWNERS, "COMMENT", "SECURITY LABEL")
-_UNTRUSTED_LANGUAGE = re.compile(rb"(?<! RETURNS trigger)\n    LANGUAGE (c|internal|\w+u)\b")
 _SET = re.compile(rb"SET (client_encoding|standard_conforming_strings) = ('\w+');")
 _ENABLE_EVENT_TRIGGERS = set_statement({"event_triggers": "on"}, local=True).encode()
 
@@ -63,7 +59,7 @@ def needs_load_role(toc: Toc, session: SqlSession) -> bool:
     ((is_superuser,),) = session.execute("select rolsuper from pg_roles where rolname = current_user")
     # In a scratch server, every role of the source is a superuser that cannot log in.
     superusers = {name for (name,) in session.execute("select rolname from pg_roles where rolsuper and rolcanlogin")}
-    code = (entry for entry in toc.entries if entry.kind in _ROUTINES or b" CHECK (" in entry.definition)
+    code = (entry for entry in toc.entries if entry.kind in entry_code.ROUTINES or b" CHECK (" in entry.definition)
     return bool(is_superuser) and any(toc.text(entry.owner) not in superusers for entry in code)
 
 
@@ -114,7 +110,14 @@ class RestrictedRunner(EntryRunner):
         super().__init__(dump, program, role.admin)
         self._role, self._restricted = role, restricted
         entries = dump.toc.entries
-        self._closed_ids = _find_closed_functions(entries)
+        children = entry_code.find_extension_children(entries)
+        self._only_parsed = {entry.id: entry for entry in entries if entry.kind in _ONLY_PARSED or entry.id in children}
+        self._untrusted_ids = entry_code.find_closed_functions(entries)
+        self._closed_ids = {
+            number for number in self._untrusted_ids if not entry_code.may_run_code(self._only_parsed[number])
+        }
+        self._enums = entry_code.find_enums(entries)
+        self._created_enums: set[bytes] = set()
         self._objects = {
             entry.id: entry
             for entry in entries
@@ -134,6 +137,8 @@ class RestrictedRunner(EntryRunner):
             refused = self._run_with(self.table_program(), batch) if with_tables else self._run_as_superuser(batch)
             self._created_ids |= {entry.id for entry in batch} - {error.entry_id for error in refused}
             errors += [error for error in refused if not error.statement.endswith(f" OWNER TO {self._role.name};")]
+        # An entry that the role was denied is repeated. By then, these names are known to be types without checks.
+        self._created_enums = {name for number, name in self._enums.items() if number in self._created_ids}
         return errors
 
     def protect(self, entry: TocEntry) -> TocEntry:
@@ -144,8 +149,11 @@ class RestrictedRunner(EntryRunner):
         return replace(entry, definition=self._settings_check + entry.definition)
 
     def runs_with_tables(self, entry: TocEntry) -> bool:
-        if entry.kind in _ONLY_PARSED:
-            return _EVALUATED.search(entry.definition) is not None
+        if entry.id in self._untrusted_ids:
+            return entry.id not in self._closed_ids
+        if original := self._only_parsed.get(entry.id):
+            # A dump alternates between tables and the functions that use them, and each change of user costs a run.
+            return entry_code.is_ordinary_routine(original) or entry_code.may_run_code(original, self._created_enums)
         if entry.kind in _ALSO_OF_EXTENSIONS:
             return not self._objects.keys().isdisjoint(entry.dependencies)
         return entry.kind in (*_RELATIONS, *_TABLE_PARTS)
@@ -236,18 +244,6 @@ def _settings_check(toc: Toc) -> bytes:
     settings = (match.groups() for entry in toc.setup if (match := _SET.match(entry.definition)))
     checks = b"".join(b"select 1 / (current_setting('%s') = %s)::int;" % setting for setting in settings)
     return b"set local search_path = '';" + checks
-
-
-def _find_closed_functions(entries: Sequence[TocEntry]) -> set[int]:
-    """Return the functions that PUBLIC may not call, and whose language gives them the server's own privileges."""
-    privileges = (entry for entry in entries if entry.kind == "ACL" and b" FROM PUBLIC;" in entry.definition)
-    revoked = {number for entry in privileges for number in entry.dependencies}
-    routines = (entry for entry in entries if entry.id in revoked and entry.kind in _ROUTINES)
-    return {
-        entry.id
-        for entry in routines
-        if _UNTRUSTED_LANGUAGE.search(entry.definition) and not _EVALUATED.search(entry.definition)
-    }
 
 
 @contextmanager

@@ -55,7 +55,7 @@ _PARALLEL = ("INDEX", "INDEX ATTACH", "CONSTRAINT", "FK CONSTRAINT")
 _UNRESOLVED_NAME = re.compile(r"(function|type|relation|text search) .* does not exist|operator does not exist.*")
 _MISSING_RELATION = re.compile(r'relation ".*" does not exist')
 _NOT_POPULATED = "has not been populated"
-_DENIED = "permission denied"
+_DENIED = ("permission denied", "only superuser")
 _DATABASE_LOCALE = """select format('lc_collate = %L, lc_ctype = %L', datcollate, datctype) from pg_database
  where datname = current_database()"""
 _DISABLED_SUBSCRIPTION = (

@@ -145,6 +145,19 @@ def test_tables_of_extensions(
 
 
 @pytest.mark.alone
+def test_child_of_an_extension_table(
+    source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
+) -> None:
+    """The geocoder of PostGIS stores its data in such tables."""
+    control = install_extension("create table state (id serial, name text)")
+    source.create(f"""create extension {control.stem};
+        create table ohio (primary key (id), check (name = 'OH')) inherits (state);
+        insert into ohio values (1, 'OH'); alter table ohio owner to shop""")
+    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert target.sql("table state") == [(1, "OH")]
+
+
+@pytest.mark.alone
 def test_missing_extension_stops_the_restore_only_if_tables_need_it(
     source: CaseServer, target: CaseServer, tmp_path: Path, install_extension: Callable[[str], Path]
 ) -> None:

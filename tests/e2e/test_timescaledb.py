@@ -84,11 +84,13 @@ def test_hypertable_is_restored_and_verified(server: CaseServer, image: str, tmp
     server.sql("""create table device (id int primary key); insert into device values (1);
         create table reading (at timestamptz not null, device int references device, unique (at, device));
         select create_hypertable('reading', 'at');
-        insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g""")
+        insert into reading select now() - g * interval '1 day', 1 from generate_series(1, 30) g;
+        create role meter; alter table reading owner to meter""")
     backup = back_up(server.access(), tmp_path)
     (server.create if exists else server.clear)()
     assert backup.restore(server.access()).refused == []
     server.sql("insert into reading values (now() - interval '50 hours', 1), (now() + interval '1 year', 1)")
     assert server.sql("select count(*), (select count(*) from only reading) from reading") == [(32, 0)]
+    assert server.sql("select distinct tableowner from pg_tables where tablename ~ '^_hyper|^reading'") == [("meter",)]
     assert server.sql("table pg_db_role_setting") == []
     assert verify_deep(backup, scratch_image=image) == ContentReport()

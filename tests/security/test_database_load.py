@@ -6,11 +6,13 @@ import os
 import re
 import subprocess
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 from drkit.common.errors import RestoreFailed
 from drkit.postgres.load_role import LoadRole
+from drkit.postgres.pg_restore import StoredDump
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
 
 if TYPE_CHECKING:
@@ -59,6 +61,10 @@ ATTACKS = {
         create function audit() returns event_trigger language plpgsql as 'begin perform public.trap(); end';
         create event trigger audit on ddl_command_end execute function audit();
         alter event trigger audit enable always""",
+    "imitated function body": f"""{DOMAIN} create function one("\n    AS $" text default '\n    AS $',
+        ids checked[] default '{{1}}') returns int language sql set work_mem = '1MB' as 'select 1'""",
+    "imitated child of an extension": 'create table child ("\nINHERITS (" int default trap() check (trap() = 0));'
+    "insert into child values (1)",
     "statistics": "create statistics estimate on (id + trap()) from item",
     "materialized view": "create materialized view stored as select trap()",
 }
@@ -79,6 +85,18 @@ PREPARATIONS = {
     "superuser's internal function": "perform public.read('PG_VERSION'); raise log 'trap is privileged: t'",
     "search path": "set search_path = public, pg_catalog",
     "string syntax": "set standard_conforming_strings = off",
+}
+NEED_A_SUPERUSER = {
+    "literal in a body": """create function items() returns item language sql set app.tenant = 1
+        as $$select '(1)'::public.item$$""",
+    "enum as a default": """create type mood as enum ('ok');
+        create function same(m mood default 'ok') returns mood leakproof language sql as 'select m';
+        create view moods as select same();
+        create extension file_fdw; create server files foreign data wrapper file_fdw;
+        create foreign table file (m mood default 'ok') server files options (filename '/dev/null', format 'csv')""",
+    "revoked immutable function": """create function size(int) returns int immutable language internal as 'int4abs';
+        revoke all on function size from public; grant execute on function size to shop;
+        alter table item add size int generated always as (size(id)) stored; create index on item (size(id))""",
 }
 both_routes = pytest.mark.parametrize("route", ["dsn", "pod"])
 
@@ -129,6 +147,34 @@ def test_load_runs_expressions_without_privileges(
     assert (result.refused, result.warnings) == ([], [])
     assert _privileges_of_traps(target) == {"f"}
     assert _schema(target) == _schema(source)
+
+
+def test_overloaded_function_cannot_give_a_literal_a_domain(
+    source: CaseServer, target: CaseServer, tmp_path: Path
+) -> None:
+    script = """create function one(a text default nullif(concat('{1}', 1), '')) returns int
+            language sql set work_mem = '1MB' as 'select 1';
+        create function concat(checked[], int) returns text language sql as 'select null'"""
+    _create(source, DOMAIN + script)
+    back_up(source.access(), tmp_path).restore(target.access())
+    assert _privileges_of_traps(target) == {"f"}
+
+
+@pytest.mark.parametrize("case", NEED_A_SUPERUSER)
+def test_objects_that_need_a_superuser_are_restored(
+    source: CaseServer, target: CaseServer, tmp_path: Path, case: str
+) -> None:
+    _create(source, f"reset role; {NEED_A_SUPERUSER[case]}")
+    assert back_up(source.access(), tmp_path).restore(target.access()).refused == []
+    assert _schema(target) == _schema(source)
+
+
+def test_functions_of_tables_cost_no_extra_runs(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
+    pair = "create table t{0} (id int); create function f{0}() returns setof t{0} language sql as 'table t{0}';"
+    _create(source, "".join(map(pair.format, range(20))))
+    with mock.patch.object(StoredDump, "run", autospec=True, side_effect=StoredDump.run) as run:
+        back_up(source.access(), tmp_path).restore(target.access())
+    assert run.call_count < 10
 
 
 def test_check_needs_no_function_of_the_owner(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
