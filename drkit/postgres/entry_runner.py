@@ -63,6 +63,13 @@ def needs_load_role(toc: Toc, session: SqlSession) -> bool:
     return bool(is_superuser) and any(toc.text(entry.owner) not in superusers for entry in code)
 
 
+def can_owner_interfere(session: SqlSession) -> bool:
+    """Return whether a superuser loads the database of an ordinary role, which could add code between two entries."""
+    query = """select 1 from pg_database join pg_roles r on r.oid = datdba
+        where datname = current_database() and not rolsuper and current_setting('is_superuser')::bool"""
+    return session.execute(query).fetchone() is not None
+
+
 class EntryRunner:
     """Runs all entries as the restoring user."""
 

@@ -26,7 +26,7 @@ from drkit.postgres.dump_format import (
     split_expressions,
     statement_entry,
 )
-from drkit.postgres.entry_runner import EntryRunner, LogIn, needs_load_role, open_restricted_runner
+from drkit.postgres.entry_runner import EntryRunner, LogIn, can_owner_interfere, needs_load_role, open_restricted_runner
 from drkit.postgres.refused_rows import (
     NOT_VALID,
     RowObstacle,
@@ -175,7 +175,7 @@ class DumpLoad:
         """
         direct = self._runner
         with ExitStack() as stack:
-            if self._needs_load_role:
+            if self._needs_load_role or can_owner_interfere(self._session):
                 runner = stack.enter_context(open_restricted_runner(self._dump, self._program, self._session, log_in))
                 self._runner = runner or direct
                 self.result.warnings += [] if runner else [_UNRESTRICTED]

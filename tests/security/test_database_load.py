@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from drkit.common.errors import RestoreFailed
+from drkit.postgres.load_dump import DumpLoad
 from drkit.postgres.load_role import LoadRole
 from drkit.postgres.pg_restore import StoredDump
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, start_server, verify_deep
@@ -224,6 +225,23 @@ def test_interrupted_load_is_removed_without_running_code(
     assert backup.restore(target.access(route), resumed=True).refused == []
     assert _privileges_of_traps(target) == {"f"}
     assert target.sql("select distinct tableowner from pg_tables where schemaname = 'public'") == [("shop",)]
+
+
+def test_table_that_the_owner_adds_during_the_load_gets_no_rows(
+    source: CaseServer, target: CaseServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source.create(f"set role shop; {ITEM}", "owner shop")
+    target.create(options="owner shop")
+    try_in_transaction = DumpLoad.try_in_transaction
+
+    def after_the_owner(load: DumpLoad) -> bool:
+        with target.postgres.dsn(NAME, user="shop", password="shop-password").connect() as owner:
+            owner.execute(f"{TRAP.format(action='null')} create table item (id int); {CHECK}")
+        return try_in_transaction(load)
+
+    monkeypatch.setattr(DumpLoad, "try_in_transaction", after_the_owner)
+    assert back_up(source.access(), tmp_path).load(target.access()).missing == {"public.item": 1}
+    assert "t" not in _privileges_of_traps(target)
 
 
 def test_owner_cannot_lock_the_role_out(source: CaseServer, target: CaseServer, tmp_path: Path) -> None:
