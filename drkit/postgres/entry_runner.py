@@ -47,6 +47,8 @@ _REFRESH = "MATERIALIZED VIEW DATA"
 """PostgreSQL runs the query as the view's owner, in a security-restricted operation."""
 _NEED_OWNERS = ("ACL", "DEFAULT ACL", _REFRESH)
 _LAST = (*_NEED_OWNERS, "COMMENT", "SECURITY LABEL")
+_SUPERUSERS = "select rolname from pg_roles where rolsuper and (rolcanlogin or rolname = 'postgres')"
+"""In a scratch server, every role of the source is a superuser that cannot log in."""
 _SET = re.compile(rb"SET (client_encoding|standard_conforming_strings) = ('\w+');")
 _ENABLE_EVENT_TRIGGERS = set_statement({"event_triggers": "on"}, local=True).encode()
 
@@ -57,8 +59,7 @@ def needs_load_role(toc: Toc, session: SqlSession) -> bool:
     All other expressions that a load evaluates can only call the immutable functions that a superuser has installed.
     """
     ((is_superuser,),) = session.execute("select rolsuper from pg_roles where rolname = current_user")
-    # In a scratch server, every role of the source is a superuser that cannot log in.
-    superusers = {name for (name,) in session.execute("select rolname from pg_roles where rolsuper and rolcanlogin")}
+    superusers = {name for (name,) in session.execute(_SUPERUSERS)}
     code = (entry for entry in toc.entries if entry.kind in entry_code.ROUTINES or b" CHECK (" in entry.definition)
     return bool(is_superuser) and any(toc.text(entry.owner) not in superusers for entry in code)
 
