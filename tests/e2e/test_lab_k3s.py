@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 import subprocess
+import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -29,6 +30,9 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 
 Lab = dict[str, Any]
 
+_IMPATIENT_DRKIT = (
+    "from drkit.cli.main import main; from drkit.lab import lifecycle; lifecycle._READY_SECONDS = 10; main()"
+)
 _LIBRARY = "/usr/local/lib/k3s-standin"
 _SELF_EXTRACTOR = f"""\
 #!/bin/sh
@@ -124,8 +128,10 @@ def test_lab_whose_k3s_keeps_exiting_is_kept_and_can_be_resumed_or_removed(lab_u
     broken = tmp_path / "k3s"
     broken.write_text('#!/bin/sh\n[ "$1" = --version ] && echo "k3s version v1.34.4+k3s1"\n', encoding="utf-8")
     name = f"{lab_user.prefix}-broken"
-    failed = lab_user.run("up", "--agents", "0", "--k3s", str(broken), name=name, expect=1)
-    assert f"hint: run the same command again to resume; to start over: drkit lab down --name {name}" in failed.err
+    argv = [sys.executable, "-c", _IMPATIENT_DRKIT, "lab", "up", "--name", name, "--agents", "0", "--k3s", str(broken)]
+    failed = subprocess.run(argv, env=lab_user.env(), capture_output=True, text=True, check=False)
+    assert failed.returncode == 1
+    assert f"hint: run the same command again to resume; to start over: drkit lab down --name {name}" in failed.stderr
     next_steps = lab_user.run("status", name=name).out.partition("next: resume it")[2]
     assert next_steps.endswith(f"  drkit lab up --name {name}\n  drkit lab down --name {name}\n")
     assert lab_user.run("down", "--json", name=name).json()["removed"] > 0
