@@ -63,7 +63,7 @@ _DISABLED_SUBSCRIPTION = (
     " ALTER SUBSCRIPTION {name} REFRESH PUBLICATION WITH (copy_data = false)"
 )
 _UNRESTRICTED = (
-    "code of the database's owners ran with a superuser's privileges, because the server refused the login of a"
+    "any code of the database's owners ran with a superuser's privileges, because the server refused the login of a"
     " temporary role; check pg_hba.conf"
 )
 _HIDDEN_HINT = "-- the hidden values are in the dump: drkit restore --into DIR"

@@ -252,8 +252,9 @@ def test_owner_cannot_lock_the_role_out(source: CaseServer, target: CaseServer, 
     assert _privileges_of_traps(target) == set()
 
 
+@both_routes
 def test_server_that_admits_no_new_role_is_loaded_with_a_warning(
-    source: CaseServer, lab_directory: Path, tmp_path: Path
+    source: CaseServer, lab_directory: Path, tmp_path: Path, route: str
 ) -> None:
     """This also shows that the trap notices a superuser."""
     _create(source, CHECK)
@@ -261,6 +262,6 @@ def test_server_that_admits_no_new_role_is_loaded_with_a_warning(
     rules.write_text("host all postgres all scram-sha-256\nlocal all postgres scram-sha-256\n")
     rules.chmod(0o644)
     with start_server(lab_directory, None, **{"trap.armed": "on", "hba_file": str(rules)}) as target:
-        result = back_up(source.access(), tmp_path).restore(target.access())
+        result = back_up(source.access(), tmp_path).restore(target.access(route))
         assert_reported(result.warnings, ["ran with a superuser's privileges"])
         assert _privileges_of_traps(target) == {"t"}

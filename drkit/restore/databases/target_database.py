@@ -212,16 +212,17 @@ def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore,
     """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
 
     Raises:
-        RestoreFailed: only this database refuses the role, which its owner could have arranged.
+        RestoreFailed: the failure is transient, or only this database refuses the role, which its owner could have arranged.
     """
     restricted = server.with_login(login)
     try:
         session = restricted.connect()
     except SourceFailed as error:
-        if _OUT_OF_CONNECTIONS.search(error.message) or _admits(restricted):
+        if error.transient or _OUT_OF_CONNECTIONS.search(error.message) or _admits(restricted):
             raise RestoreFailed(
                 f"the temporary role that loads the dump cannot connect: {error.message}",
                 "check the connection limits and pg_hba.conf, then repeat the command with --resume",
+                transient=error.transient,
             ) from error
         return None
     if fetch_one(session, "select session_user")[0] != login.user:  # a pooler may use one role for all clients
