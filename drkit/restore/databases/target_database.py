@@ -212,7 +212,7 @@ def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore,
     """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
 
     Raises:
-        RestoreFailed: the failure is transient, or only this database refuses the role, which its owner could have arranged.
+        RestoreFailed: the failure is transient, or only this database refuses the role, as its owner could arrange.
     """
     restricted = server.with_login(login)
     try:
