@@ -6,9 +6,7 @@ no other role. An event trigger keeps the code that it runs from changing the ob
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import hmac
 import secrets
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -17,6 +15,7 @@ from typing import TYPE_CHECKING
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.postgres.connection import Login
+from drkit.postgres.roles import scram_verifier
 from drkit.postgres.source_settings import NEUTRAL_SETTINGS
 from drkit.postgres.sql_session import StatementFailed, quote_identifier, quote_literal, try_statement
 
@@ -103,7 +102,8 @@ def create_load_role(admin: SqlSession, tablespaces: Iterable[str]) -> Iterator[
     _drop_roles(admin, prefix)
     login = Login(prefix + secrets.token_hex(4), secrets.token_hex(32))
     register_secret(login.password)
-    role = LoadRole(login=login, verifier=_scram_verifier(login.password), admin=admin)
+    verifier = scram_verifier(login.password, secrets.token_bytes(16), _SCRAM_ITERATIONS)  # statements may be logged
+    role = LoadRole(login=login, verifier=verifier, admin=admin)
     try:
         admin.execute(f"create role {role.name} login bypassrls password {quote_literal(role.verifier)}")
         for name in _PRIVILEGED_SETTINGS:
@@ -126,13 +126,3 @@ def _drop_roles(admin: SqlSession, prefix: str) -> None:
         admin.execute(f"drop owned by {name} cascade")
         # Any user can prevent this, by granting the role a privilege in another database.
         try_statement(admin, f"drop role {name}")
-
-
-def _scram_verifier(password: str) -> str:
-    """Return what the server stores of a password (RFC 5803), so that its log never sees the password."""
-    salt = secrets.token_bytes(16)
-    key = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, _SCRAM_ITERATIONS)
-    stored_key = hashlib.sha256(hmac.digest(key, b"Client Key", "sha256")).digest()
-    server_key = hmac.digest(key, b"Server Key", "sha256")
-    parts = (base64.b64encode(part).decode() for part in (salt, stored_key, server_key))
-    return "SCRAM-SHA-256${}:{}${}:{}".format(_SCRAM_ITERATIONS, *parts)

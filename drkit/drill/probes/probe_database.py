@@ -8,9 +8,6 @@ pooler or client repeats must be visible.
 
 from __future__ import annotations
 
-import base64
-import hashlib
-import hmac
 import os
 import secrets
 import time
@@ -24,6 +21,7 @@ from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
 from drkit.drill.record import InstanceRows
 from drkit.postgres.pod_access import PodDatabase
+from drkit.postgres.roles import scram_verifier
 from drkit.postgres.sql_session import StatementFailed, quote_literal
 
 if TYPE_CHECKING:
@@ -71,7 +69,8 @@ def create_database(kube: KubeClient, cluster: PostgresCluster) -> str:
     register_secret(password)
     with _session(kube, cluster, _MAINTENANCE_DATABASE) as session:
         _drop(session)
-        session.execute(f"create role {ROLE} login password '{scram_verifier(password, os.urandom(_SALT_BYTES))}'")
+        verifier = scram_verifier(password, os.urandom(_SALT_BYTES), _ITERATIONS)
+        session.execute(f"create role {ROLE} login password '{verifier}'")
         session.execute(f"create database {DATABASE} owner {ROLE}")
     with _session(kube, cluster, DATABASE) as session:
         session.execute(f"set role {ROLE}")
@@ -105,15 +104,6 @@ def drop_leftovers(kube: KubeClient) -> list[str]:
                 _drop(session)
                 messages.append(f"{cluster}: the drill's database and role were dropped")
     return messages
-
-
-def scram_verifier(password: str, salt: bytes, iterations: int = _ITERATIONS) -> str:
-    """Return the SCRAM verifier of a password in the format of ``rolpassword`` (RFC 5803)."""
-    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iterations)
-    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
-    server = hmac.digest(salted, b"Server Key", "sha256")
-    parts = (base64.b64encode(part).decode() for part in (salt, stored, server))
-    return "SCRAM-SHA-256${}:{}${}:{}".format(iterations, *parts)
 
 
 def _drop(session: ManagedSession) -> None:

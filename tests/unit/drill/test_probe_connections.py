@@ -13,7 +13,6 @@ import pytest
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.common.errors import PreflightFailed
 from drkit.drill.measurement import ProbeContext, connect_probes
-from drkit.drill.probes.probe_database import scram_verifier
 from drkit.drill.probes.prober import TunnelPool
 from drkit.drill.probes.prober_config import (
     ControlRequest,
@@ -26,6 +25,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
 from drkit.drill.target_cluster import find_stand_ins
+from drkit.postgres.roles import scram_verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
