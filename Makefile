@@ -14,25 +14,25 @@ help: ## show this list
 
 setup: ## install what is missing; leaves the command at .venv/bin/drkit
 	@tools/setup
-	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit .venv/lib || true # some packages ship files that are not valid Python
+	@$(PYTHON_ENV)/python -m compileall -qq -j0 drkit lab .venv/lib || true # some packages ship files that are not valid Python
 
 demo: ## back up a cluster in containers, destroy it and restore it
 	@tools/setup --demo
 	@if tools/engine; then \
-		$(PYTHON_ENV)/python -m demo cluster; \
+		$(PYTHON_ENV)/python -m drkit_lab.demo cluster; \
 	else \
 		echo 'NOT SHOWN: the cluster needs Docker; showing a single database instead' >&2; \
-		$(PYTHON_ENV)/python -m demo shop; \
+		$(PYTHON_ENV)/python -m drkit_lab.demo shop; \
 	fi
 
 demo-database: ## back up one PostgreSQL database, drop it and restore it; needs no Docker
 	@tools/setup --demo
-	@$(PYTHON_ENV)/python -m demo shop
+	@$(PYTHON_ENV)/python -m drkit_lab.demo shop
 
 drill: ## kill the lab's PostgreSQL primary and measure how long users would have noticed
 	@tools/setup --demo
 	@tools/engine
-	@$(PYTHON_ENV)/python -m demo drill
+	@$(PYTHON_ENV)/python -m drkit_lab.demo drill
 
 PYTEST = $(PYTHON_ENV)/python -m pytest $(PYTEST_ARGS)
 # More processes than cores, because many tests wait for servers.

@@ -14,8 +14,8 @@ from bench.testbed import DATABASES, PASSPHRASE, SPARE, TINY, Testbed, borg
 from drkit.common import process
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import DrkitError
-from drkit.points.archive_names import slug
 from drkit.vault.borg import default_encryption
+from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
     from bench.meter import Measurement, Pipeline

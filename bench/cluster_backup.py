@@ -11,7 +11,7 @@ from bench.figures import MEGABYTES, Figure
 from bench.labs import DRKIT, temporary_lab
 from bench.meter import Program
 from drkit.common.errors import DrkitError
-from drkit.lab.generated_files import write_separate_config
+from drkit_lab.generated_files import write_separate_config
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,7 +10,7 @@ from bench.backup_tools import Borgmatic, Drkit, default_compression
 from bench.meter import Program
 from bench.testbed import DATABASES, SPARE, borg, create_accounts, dump_to_file
 from drkit.common.errors import DrkitError
-from drkit.postgres.pg_restore import SESSION_OPTIONS
+from drkit.sources.postgres.load.pg_restore import SESSION_OPTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

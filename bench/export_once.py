@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.common.errors import DrkitError
+from drkit.sources.objects.objects_source import ManifestsSource
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.kubeconfig import ApiAccess

@@ -11,13 +11,13 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from bench.backup_tools import run
-from drkit.lab.control_plane import control_plane
+from drkit_lab.control_plane import control_plane
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bench.testbed import Testbed
-    from drkit.lab.control_plane import ControlPlane
+    from drkit_lab.control_plane import ControlPlane
 
 
 DRKIT = str(Path(sys.executable).with_name("drkit"))

@@ -15,8 +15,8 @@ from bench.export_once import export
 from bench.figures import MEGABYTES, Figure
 from bench.labs import temporary_control_plane
 from bench.meter import Program
-from drkit.cluster.manifests import read_export
 from drkit.common.errors import DrkitError
+from drkit.sources.objects import read_export
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from bench.figures import Results
     from bench.meter import Measurement
     from bench.testbed import Testbed
-    from drkit.cluster.manifests.apply_order import TypedObject
     from drkit.common.source_details import SourceDetails
-    from drkit.lab.control_plane import ControlPlane
+    from drkit.sources.objects.apply_order import TypedObject
+    from drkit_lab.control_plane import ControlPlane
 
 
 APPLY, MANY, FIFTH = "apply", "apply of many", "apply of a fifth"

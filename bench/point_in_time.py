@@ -20,15 +20,15 @@ from unittest.mock import patch
 from bench.backup_tools import run
 from bench.figures import SECONDS, TIMES, Figure
 from bench.testbed import PASSPHRASE, SETTINGS, SPARE, create_accounts, dump_to_file
-from drkit.backup.wal_archiver import BATCH_SECONDS, WalSpool
-from drkit.backup.wal_recovery import recover
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
-from drkit.lab import postgres
-from drkit.points.wal_archive import WalArchive, recovery_windows
+from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
+from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS, WalSpool
+from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.vault.borg import open_vaults
+from drkit_lab import postgres
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 import dns.message
 import dns.rrset
 
-from drkit.lab.workload.artifacts import generate_certificate
+from drkit_lab.workload.artifacts import generate_certificate
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 from bench.meter import Meter
 from drkit.common import process
 from drkit.common.errors import DrkitError
-from drkit.lab import postgres as lab_postgres
-from drkit.lab.storage_box_server import run_borg_server
-from drkit.postgres import programs
+from drkit.sources.postgres.client import programs
 from drkit.vault.borg import find_borg
+from drkit_lab import postgres as lab_postgres
+from drkit_lab.storage_box_server import run_borg_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
 
 
 DATABASES = ("one", "two")

@@ -18,11 +18,11 @@ from psycopg import sql
 
 from drkit.common import process, progress, redaction
 from drkit.common.progress import LOG_FORMAT_VARIABLE
-from drkit.lab import postgres as lab_postgres
-from drkit.lab.docker_engine import connect
-from drkit.lab.releases import STAND_IN_DEPLOYMENT
-from drkit.lab.storage_box_server import run_borg_server
-from drkit.restore.databases.staging_database import staging_name
+from drkit.sources.postgres.restore.staging_database import staging_name
+from drkit_lab import postgres as lab_postgres
+from drkit_lab.docker_engine import connect
+from drkit_lab.releases import STAND_IN_DEPLOYMENT
+from drkit_lab.storage_box_server import run_borg_server
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
 
 
 pytest_plugins = ["tests.support.stages"]
@@ -225,7 +225,7 @@ def docker_engine() -> DockerClient:
 @pytest.fixture(scope="session")
 def lab_user(docker_engine: DockerClient, lab_directory: Path) -> Iterator[LabUser]:
     """Yield a runner for ``drkit lab``, and remove its labs after the session."""
-    from drkit.lab import containers  # noqa: PLC0415 - needs the package docker, which the fixture above checks
+    from drkit_lab import containers  # noqa: PLC0415 - needs the package docker, which the fixture above checks
 
     for name in containers.list_labs(docker_engine):
         match = _TEST_LAB_NAME.fullmatch(name)

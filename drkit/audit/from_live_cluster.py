@@ -29,7 +29,6 @@ from drkit.audit.audit_snapshot import (
 )
 from drkit.audit.k3s_servers import with_servers
 from drkit.audit.settings import request_routing
-from drkit.backup.sources.from_config import read_dsn
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
@@ -39,12 +38,13 @@ from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
-from drkit.points import recoverability
-from drkit.points.catalog import Catalog, open_descriptor, read_catalog
-from drkit.points.recoverability import assess_recoverability
-from drkit.points.selection import backup_group
-from drkit.postgres.pod_access import PodDatabase
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
+from drkit.sources.from_config import read_dsn
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.vault.points import recoverability
+from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
+from drkit.vault.points.recoverability import assess_recoverability
+from drkit.vault.points.selection import backup_group
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi, KubeClient, Object
     from drkit.cluster.kube.client import HttpApi
     from drkit.common.config.model import Config
-    from drkit.points.descriptor import Descriptor
-    from drkit.points.signing import Verifier
+    from drkit.vault.points.descriptor import Descriptor
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 

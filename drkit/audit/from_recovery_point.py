@@ -24,23 +24,23 @@ from drkit.audit.audit_snapshot import (
 )
 from drkit.audit.settings import request_routing
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests import read_export
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import NoSuchPoint
 from drkit.common.tar import EntryType, read_tar
-from drkit.points import archive_reader, catalog
-from drkit.points.archive_reader import open_checked
-from drkit.points.point import SourceCopies
+from drkit.sources.objects import read_export
+from drkit.vault.points import archive_reader, catalog
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.point import SourceCopies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from drkit.audit.audit_snapshot import CertificateInfo
     from drkit.cluster.kube.api import Object
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import SourceEntry
-    from drkit.points.point import Point
-    from drkit.points.signing import Verifier
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit.vault.points.point import Point
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 

@@ -15,7 +15,6 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
-from drkit.backup.datastore import detect
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
@@ -24,6 +23,7 @@ from drkit.cluster.nodes.k3s_settings import read_matching_files
 from drkit.common import safe_yaml
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
+from drkit.sources.k3s.datastore import detect
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

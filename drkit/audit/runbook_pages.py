@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Target
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 DIRECTORY: Final = "runbooks"

@@ -15,10 +15,10 @@ from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, WrongKey
 from drkit.common.state import workspace
 from drkit.common.streams import MemoryStream
-from drkit.points import accepted_losses, archive_names, catalog, signing
-from drkit.points.missing_archives import read_recorded_archives, record_from_listing, write_recorded_archives
 from drkit.vault import local_state
 from drkit.vault.local_state import acquire_vault_lock
+from drkit.vault.points import accepted_losses, archive_names, catalog, signing
+from drkit.vault.points.missing_archives import read_recorded_archives, record_from_listing, write_recorded_archives
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.accepted_losses import Rollback
     from drkit.vault.borg import BorgVault
+    from drkit.vault.points.accepted_losses import Rollback
 
 
 @dataclass(frozen=True, kw_only=True)

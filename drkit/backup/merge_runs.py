@@ -22,10 +22,10 @@ from drkit.common import process
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.config.sections import DATABASES, source_matches
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, VerificationFailed
-from drkit.points import archive_names, catalog, signing
-from drkit.points.descriptor import FAILED, Descriptor, SourceEntry, decode_descriptor
-from drkit.points.missing_archives import record_sealed_point, records_for_descriptor
 from drkit.vault.local_state import acquire_vault_lock
+from drkit.vault.points import archive_names, catalog, signing
+from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry, decode_descriptor
+from drkit.vault.points.missing_archives import record_sealed_point, records_for_descriptor
 from drkit.vault.vault import Archive
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi, Object
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.signing import Verifier
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 

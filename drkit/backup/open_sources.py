@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from concurrent.futures import Future
 
-    from drkit.backup.sources.source import Source, SourceStream
     from drkit.common.clock import Clock
     from drkit.common.source_details import SourceDetails
+    from drkit.steps.source import Source, SourceStream
 
 
 SMALL_SOURCE_BYTES = 8 * 1024**2

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import DrkitError, NoRepository
-from drkit.points import archive_names, signing
 from drkit.vault.local_state import missing_repository_error
+from drkit.vault.points import archive_names, signing
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

@@ -16,18 +16,18 @@ from drkit.backup import prepare_vaults
 from drkit.common.config.sections import WAL
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.common.text_format import first_lines
-from drkit.points import accepted_losses, archive_names, retention, selection
-from drkit.points.catalog import build_catalog, list_vaults, open_descriptor
-from drkit.points.missing_archives import (
+from drkit.providers.hetzner import storage_box
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
+from drkit.vault.points import accepted_losses, archive_names, retention, selection
+from drkit.vault.points.catalog import build_catalog, list_vaults, open_descriptor
+from drkit.vault.points.missing_archives import (
     find_missing_archives,
     merge_reported_archives,
     read_recorded_archives,
     record_from_listing,
     write_recorded_archives,
 )
-from drkit.points.wal_archive import WalArchive
-from drkit.providers.hetzner import storage_box
-from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.vault import VaultListing
 
 if TYPE_CHECKING:
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.common.config.sections import RetentionPolicy
     from drkit.common.progress import Reporter
-    from drkit.points.catalog import Catalog
-    from drkit.points.missing_archives import ArchiveCheck, RecordedArchives
-    from drkit.points.point import Point
-    from drkit.points.signing import Verifier
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.missing_archives import ArchiveCheck, RecordedArchives
+    from drkit.vault.points.point import Point
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Archive, Vault
 
 
@@ -152,7 +152,7 @@ class PruneRun:
     def _expired_wal(self, accepted_missing: Collection[str], *, apply: bool) -> dict[str, list[str]]:
         if not self._config.wal_databases:
             return {}
-        from drkit.backup.wal_maintenance import plan_pruning  # noqa: PLC0415 - slow import
+        from drkit.sources.postgres.wal.wal_maintenance import plan_pruning  # noqa: PLC0415 - slow import
 
         archive = WalArchive(self._config, self._vaults, self._reporter)
         return plan_pruning(archive, self._clock.now(), accepted_missing, update_state=apply)

@@ -18,10 +18,10 @@ from drkit.common import process, state
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import BackupFailed, DrkitError
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, catalog, retention, selection, signing
-from drkit.points.descriptor import DESCRIPTOR_FILE, Shrinkage, Summary, encode_descriptor, encode_summary
-from drkit.points.missing_archives import read_recorded_archives, record_sealed_point
-from drkit.points.point import Point
+from drkit.vault.points import archive_names, catalog, retention, selection, signing
+from drkit.vault.points.descriptor import DESCRIPTOR_FILE, Shrinkage, Summary, encode_descriptor, encode_summary
+from drkit.vault.points.missing_archives import read_recorded_archives, record_sealed_point
+from drkit.vault.points.point import Point
 from drkit.vault.vault import Archive, VaultListing
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.descriptor import Descriptor, SourceEntry
-    from drkit.points.retention import Counts, ShrinkageNotice
-    from drkit.points.signing import Signer
+    from drkit.vault.points.descriptor import Descriptor, SourceEntry
+    from drkit.vault.points.retention import Counts, ShrinkageNotice
+    from drkit.vault.points.signing import Signer
     from drkit.vault.vault import Vault
 
 

@@ -33,19 +33,19 @@ from drkit.common.errors import (
     VaultFull,
 )
 from drkit.common.text_format import first_lines, join_truncated
-from drkit.points import archive_names
-from drkit.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
-from drkit.points.missing_archives import read_recorded_archives
 from drkit.vault.local_state import missing_repository_error
+from drkit.vault.points import archive_names
+from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
+from drkit.vault.points.missing_archives import read_recorded_archives
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from threading import Lock
 
-    from drkit.backup.sources.source import Source
     from drkit.common.clock import Clock
     from drkit.common.progress import Reporter, Task
     from drkit.common.source_details import SourceDetails
+    from drkit.steps.source import Source
     from drkit.vault.vault import StoredFiles, Vault
 
 

@@ -15,28 +15,34 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.datastore import etcd_snapshot
-from drkit.backup.datastore.detect import DatastoreType
-from drkit.backup.datastore.embedded_datastores import fingerprint_sqlite
-from drkit.backup.sources.cluster_topology import topology_details
-from drkit.cluster.commands import presets
-from drkit.cluster.commands.presets import PRESETS
-from drkit.cluster.manifests import read_export
-from drkit.cluster.manifests.dry_run import dry_run_objects
-from drkit.cluster.nodes import file_archive, volume_archive
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.process import PipedProcess
 from drkit.common.text_format import first_lines
-from drkit.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
-from drkit.postgres import extensions, fingerprints, roles, system_catalog, table_digests
-from drkit.postgres.connection import Login, libpq_environment
-from drkit.postgres.database_access import DIRECTORY_FORMAT, PsycopgSession
-from drkit.postgres.load_dump import DumpLoad
-from drkit.postgres.pg_restore import LocalPgRestore, StoredDump
-from drkit.postgres.source_settings import neutralize_session, set_statement
-from drkit.postgres.sql_session import INVALID_PARAMETER_VALUE, StatementFailed, quote_identifier, try_statement
+from drkit.sources.commands import presets
+from drkit.sources.commands.presets import PRESETS
+from drkit.sources.k3s import file_archive
+from drkit.sources.k3s.cluster_topology import topology_details
+from drkit.sources.k3s.datastore import etcd_snapshot
+from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.datastore.embedded_datastores import fingerprint_sqlite
+from drkit.sources.objects import read_export
+from drkit.sources.objects.dry_run import dry_run_objects
+from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
+from drkit.sources.postgres.client.connection import Login, libpq_environment
+from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
+from drkit.sources.postgres.client.sql_session import (
+    INVALID_PARAMETER_VALUE,
+    StatementFailed,
+    quote_identifier,
+    try_statement,
+)
+from drkit.sources.postgres.load.load_dump import DumpLoad
+from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
+from drkit.sources.postgres.source_settings import neutralize_session, set_statement
+from drkit.sources.volumes import volume_archive
+from drkit.vault.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -47,10 +53,10 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.progress import Task
     from drkit.common.source_details import SourceDetails
-    from drkit.points.descriptor import SourceEntry
-    from drkit.postgres.connection import Dsn
-    from drkit.postgres.load_dump import LoadResult, RefusedObject
-    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.sources.postgres.client.connection import Dsn
+    from drkit.sources.postgres.load.load_dump import LoadResult, RefusedObject
+    from drkit.sources.postgres.scratch.server import ScratchServer
+    from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.vault import Vault
 
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import NoSuchPoint, RestoreFailed, VerificationFailed, WrongKey
-from drkit.points import recoverability
-from drkit.points.archive_names import slug
+from drkit.vault.points import recoverability
+from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.config.job_sections import ScheduleConfig
-    from drkit.points.descriptor import SourceEntry
-    from drkit.points.point import Point
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit.vault.points.point import Point
 
 
 DAMAGED = "damaged"

@@ -24,14 +24,21 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, signing
-from drkit.points.archive_reader import discard, stream_archive
-from drkit.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
-from drkit.points.descriptor import CHECKSUMS, READ, RESTORED, FileLocation, decode_descriptor, encode_verification
-from drkit.points.missing_archives import find_missing_archives, read_all_recorded_archives
-from drkit.points.wal_archive import WalArchive
-from drkit.postgres import programs
-from drkit.postgres.scratch import start
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.scratch import start
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.vault.points import archive_names, signing
+from drkit.vault.points.archive_reader import discard, stream_archive
+from drkit.vault.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
+from drkit.vault.points.descriptor import (
+    CHECKSUMS,
+    READ,
+    RESTORED,
+    FileLocation,
+    decode_descriptor,
+    encode_verification,
+)
+from drkit.vault.points.missing_archives import find_missing_archives, read_all_recorded_archives
 from drkit.vault.vault import unconfigured_vault_error
 
 if TYPE_CHECKING:
@@ -43,12 +50,12 @@ if TYPE_CHECKING:
     from drkit.common.clock import Clock
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter, Task
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import Descriptor, SourceEntry
-    from drkit.points.point import Point
-    from drkit.points.selection import RecoverySet, SelectedSource
-    from drkit.points.signing import Verifier
-    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.sources.postgres.scratch.server import ScratchServer
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import Descriptor, SourceEntry
+    from drkit.vault.points.point import Point
+    from drkit.vault.points.selection import RecoverySet, SelectedSource
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 
@@ -230,7 +237,7 @@ class VerifyRun:
 
     def verify_wal(self, catalog: Catalog, *, deep: bool) -> None:
         """Verify the WAL and base backups. With ``deep``, recover each server to a random time."""
-        from drkit.backup.wal_verification import verify_archive  # noqa: PLC0415 - slow import
+        from drkit.sources.postgres.wal.wal_verification import verify_archive  # noqa: PLC0415 - slow import
 
         try:
             archive = WalArchive(self._config, self._vaults, self._reporter)

@@ -115,8 +115,8 @@ def _run_audit(config_file: Path | None, point: str, what_if: str) -> AuditResul
     from drkit.audit.from_live_cluster import collect_snapshot, with_backups
     from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
     from drkit.common.clock import SystemClock
-    from drkit.lab.balancer_checks import read_lab_health_checks
-    from drkit.points.catalog import read_catalog
+    from drkit.vault.points.catalog import read_catalog
+    from drkit_lab.balancer_checks import read_lab_health_checks
 
     setup = set_up(config_file)
     config = setup.config

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.descriptor import Descriptor
+    from drkit.vault.points.descriptor import Descriptor
 
 
 class BackupScope(StrEnum):
@@ -114,8 +114,8 @@ def back_up(
 
 @contextmanager
 def _read_only(config: Config, progress: Reporter) -> Iterator[None]:
-    from drkit.backup.final_backup import read_only
-    from drkit.backup.sources.from_config import configured_sources
+    from drkit.sources.from_config import configured_sources
+    from drkit.sources.postgres.final_backup import read_only
 
     with read_only(configured_sources(config)):
         yield
@@ -123,8 +123,8 @@ def _read_only(config: Config, progress: Reporter) -> Iterator[None]:
 
 
 def _reopen(config: Config, *, as_json: bool) -> None:
-    from drkit.backup.final_backup import reopen
-    from drkit.backup.sources.from_config import configured_sources
+    from drkit.sources.from_config import configured_sources
+    from drkit.sources.postgres.final_backup import reopen
 
     names = reopen(configured_sources(config))
     if as_json:
@@ -137,10 +137,10 @@ def _back_up_streams(config: Config, progress: Reporter) -> dict[str, dict[str, 
     """Store the WAL of each continuously archived server, and a base backup if one is due."""
     if not config.wal_databases:
         return {}
-    from drkit.backup.wal_archiver import back_up_stream
-    from drkit.backup.wal_streams import configured_streams
     from drkit.common.clock import format_timestamp
-    from drkit.points.wal_archive import WalArchive
+    from drkit.sources.postgres.wal.wal_archive import WalArchive
+    from drkit.sources.postgres.wal.wal_archiver import back_up_stream
+    from drkit.sources.postgres.wal.wal_streams import configured_streams
     from drkit.vault.borg import open_vaults
 
     archive = WalArchive(config, open_vaults(config), progress)
@@ -198,7 +198,7 @@ def _connect_in_cluster() -> KubeApi:
 def _print_outcome(
     outcome: BackupOutcome, wal_results: dict[str, dict[str, Any]], *, as_json: bool, sealed: bool
 ) -> None:
-    from drkit.cluster.volume_claims import format_volume
+    from drkit.sources.volumes.volume_claims import format_volume
 
     point = outcome.descriptor
     if as_json:

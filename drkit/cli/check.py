@@ -22,7 +22,7 @@ from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from drkit.cli.checks.runner import CheckResult
+    from drkit.setup.checks.runner import CheckResult
 
 
 _STATUS_LABELS = {"ok": "ok", "warning": "WARNING", "failed": "FAILED", "skipped": "skipped"}
@@ -54,7 +54,7 @@ def check(
     Covers backups, restores and drills, and changes nothing. The exit code is that of the first failed check. Warnings
     and skipped checks do not affect it.
     """
-    from drkit.cli.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
+    from drkit.setup.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
 
     config, file = read_own_config(config_file)
     if accept_host_key:

@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
     from typer._click import Command
 
-    from drkit.backup.wal_maintenance import ContinuousStatus
     from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
-    from drkit.monitor.status_assessment import StatusAssessment
-    from drkit.points.catalog import Catalog
-    from drkit.points.signing import Verifier
+    from drkit.service.monitor.status_assessment import StatusAssessment
+    from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
     from drkit.vault.borg import BorgVault
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.signing import Verifier
 
 
 P = ParamSpec("P")
@@ -102,9 +102,9 @@ class CommandSetup:
         """Return the recovery periods and the lag of each source with ``continuous: true``."""
         if not self.config.wal_databases:
             return ()
-        from drkit.backup.wal_maintenance import continuous_status
         from drkit.common.clock import SystemClock
-        from drkit.points.wal_archive import WalArchive
+        from drkit.sources.postgres.wal.wal_archive import WalArchive
+        from drkit.sources.postgres.wal.wal_maintenance import continuous_status
 
         return continuous_status(WalArchive(self.config, self.vaults, reporter()), SystemClock().now())
 
@@ -114,8 +114,8 @@ class CommandSetup:
         Args:
             from_vault: use only this vault's copy of the sources that are backed up to it.
         """
-        from drkit.points.catalog import read_catalog
-        from drkit.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+        from drkit.vault.points.catalog import read_catalog
+        from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 
         if from_vault:
             self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
@@ -150,8 +150,8 @@ def set_up(
         uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
     """
     from drkit.common.config.loader import find_config, load_config
-    from drkit.points.signing import load_verifier
     from drkit.vault.borg import open_vaults
+    from drkit.vault.points.signing import load_verifier
 
     file = find_config(config_file)
     config = read_own_config(file)[0] if uses_records else load_config(file)
@@ -168,13 +168,13 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     """Return the cluster's status, and the error if no vault could be read."""
     from drkit.common.clock import SystemClock
     from drkit.common.config.loader import read_config_text
-    from drkit.monitor import status_facts
-    from drkit.monitor.status_assessment import assess_status
-    from drkit.monitor.status_facts import gather_facts
-    from drkit.points import catalog
-    from drkit.points.archive_names import slug
-    from drkit.points.missing_archives import read_all_recorded_archives
-    from drkit.schedule import job_records
+    from drkit.service.monitor import status_facts
+    from drkit.service.monitor.status_assessment import assess_status
+    from drkit.service.monitor.status_facts import gather_facts
+    from drkit.service.schedule import job_records
+    from drkit.vault.points import catalog
+    from drkit.vault.points.archive_names import slug
+    from drkit.vault.points.missing_archives import read_all_recorded_archives
 
     # Read the records first: a backup sealed after the vaults were listed would look missing.
     recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)

@@ -61,7 +61,7 @@ def complete_vaults(ctx: typer.Context) -> list[str]:
 
 def complete_jobs(ctx: typer.Context) -> list[str]:
     """Return the jobs that ``schedule once`` can run."""
-    from drkit.schedule.jobs import configured_jobs, find_job
+    from drkit.service.schedule.jobs import configured_jobs, find_job
 
     config = _load_config(ctx)
     if config is None:
@@ -122,6 +122,6 @@ def _cached_names(ctx: typer.Context) -> dict[str, str]:
 
 def _cache_file(config: Config) -> Path:
     from drkit.common import state
-    from drkit.points.archive_names import slug
+    from drkit.vault.points.archive_names import slug
 
     return state.cache_dir() / f"completion-{slug(config.cluster.name)}.json"

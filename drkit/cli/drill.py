@@ -176,7 +176,7 @@ def run(
 
 def _predict(api: KubeApi, hosts: Iterable[Node], config: Config, drill: Drill) -> DrillPrediction:
     from drkit.audit.drill_prediction import predict_drill
-    from drkit.lab.balancer_checks import read_lab_health_checks
+    from drkit_lab.balancer_checks import read_lab_health_checks
 
     return predict_drill(api, hosts, config, drill, read_lab_health_checks(config))
 

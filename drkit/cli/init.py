@@ -50,9 +50,9 @@ def init(
     Looks for nodes, databases, health URLs and the Hetzner project, and writes a commented drkit.yaml. On a terminal,
     asks for what is missing and offers the first backup.
     """
-    from drkit.cli.setup.discover import InitOptions, SshLogin
-    from drkit.cli.setup.wizard import InitRequest, run_init
     from drkit.common.config.model import config_schema
+    from drkit.setup.discover import InitOptions, SshLogin
+    from drkit.setup.wizard import InitRequest, run_init
 
     if schema:
         show_json(config_schema())

@@ -244,7 +244,7 @@ def delegate(
     from drkit.common.config.loader import find_config, load_config
     from drkit.common.errors import ConfigurationError, UsageError, WrongKey
     from drkit.common.state import write_durably
-    from drkit.points.signing import existing_signer
+    from drkit.vault.points.signing import existing_signer
 
     if to.exists():
         raise UsageError(f"cannot create {to}: the file exists", "name another file with --to")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import gc
 import sys
+from importlib.metadata import entry_points
 
 import typer
 
@@ -16,7 +17,6 @@ from drkit.cli import (
     drill,
     init,
     keys,
-    lab,
     points,
     restore,
     runbook,
@@ -55,8 +55,9 @@ runbook.add_to(app)
 keys.add_to(app)
 schedule.add_to(app)
 schedule.add_cronjobs_to(app)
-lab.add_to(app)
 support_bundle.add_to(app)
+for plugin in entry_points(group="drkit.commands"):
+    plugin.load()(app)
 style_commands(app)
 
 

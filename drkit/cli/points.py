@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cli.common import CommandSetup
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import Descriptor, Verification
-    from drkit.points.diff import PointDifference
-    from drkit.points.point import Point, SourceCopies
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import Descriptor, Verification
+    from drkit.vault.points.diff import PointDifference
+    from drkit.vault.points.point import Point, SourceCopies
 
 
 _EXIT_CODES = (10, 11, 12, 15)
@@ -135,7 +135,7 @@ def _print_list(catalog: Catalog) -> None:
 
 
 def _describe_verification(verification: Verification) -> str:
-    from drkit.points.descriptor import RESTORED
+    from drkit.vault.points.descriptor import RESTORED
 
     return f"{verification.at[:10]} ({'test restore' if verification.level == RESTORED else verification.level})"
 
@@ -157,7 +157,7 @@ def show(
     as_json: JsonOption = False,
 ) -> None:
     """Show one recovery point's descriptor."""
-    from drkit.points.catalog import open_descriptor
+    from drkit.vault.points.catalog import open_descriptor
 
     setup = set_up(config_file)
     recovery_point = setup.read_catalog().find(point)
@@ -219,8 +219,8 @@ def diff(
     Compares objects and their fields, tables and row counts, versions and servers.
     """
     from drkit.common.errors import NoSuchPoint
-    from drkit.points.catalog import open_descriptor
-    from drkit.points.diff import diff_archives, diff_descriptors
+    from drkit.vault.points.catalog import open_descriptor
+    from drkit.vault.points.diff import diff_archives, diff_descriptors
 
     setup = set_up(config_file)
     catalog = setup.read_catalog()
@@ -281,7 +281,7 @@ def accept(
     """
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
-    from drkit.points import accepted_losses, retention, signing
+    from drkit.vault.points import accepted_losses, retention, signing
 
     if bool(point) == accept_all:
         raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
@@ -317,7 +317,7 @@ def drop(
     """
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
-    from drkit.restore.engine.journal import points_in_use
+    from drkit.steps.restore_journal import points_in_use
 
     setup = set_up(config_file, pruning=True)
     point_id = setup.read_catalog().find(point).id
@@ -349,9 +349,9 @@ def list_files(
     as_json: JsonOption = False,
 ) -> None:
     """List the files in the backup of a volume."""
-    from drkit.cluster.nodes.volume_archive import printable_name
     from drkit.common.clock import format_timestamp
-    from drkit.points.archive_reader import is_within, list_volume_files, parse_volume_paths
+    from drkit.sources.volumes.volume_archive import printable_name
+    from drkit.vault.points.archive_reader import is_within, list_volume_files, parse_volume_paths
 
     paths, setup = parse_volume_paths([path]), set_up(config_file)
     point_id, copies = _find_volume(setup, point, source)
@@ -377,9 +377,9 @@ def list_files(
 def _find_volume(setup: CommandSetup, point: str, source: str) -> tuple[str, SourceCopies]:
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
-    from drkit.points.selection import require_configured_vaults
     from drkit.restore.plan.planner import RestorePlanner, select_sources
     from drkit.restore.request import RestoreRequest
+    from drkit.vault.points.selection import require_configured_vaults
 
     catalog = setup.read_catalog()
     selected = select_sources(RestoreRequest(point=point), catalog, (source,)).chosen

@@ -137,8 +137,8 @@ def restore(
 
     from drkit.cli import restore_options
     from drkit.common.config.loader import find_config, load_config
-    from drkit.points.archive_reader import parse_volume_paths
     from drkit.restore.request import RestoreRequest
+    from drkit.vault.points.archive_reader import parse_volume_paths
 
     request = RestoreRequest(
         replace=replace,
@@ -160,7 +160,7 @@ def restore(
     )
     if table or new_name or where:
         from drkit.cli.restore_command import RestoreCommand, check_table_options, run_table_restore
-        from drkit.restore.databases.single_table import TableRequest
+        from drkit.sources.postgres.restore.single_table import TableRequest
 
         table_request = TableRequest(table=table, new_name=new_name, where=where)
         check_table_options(request, table_request, has_other_action=any((into, plan, resume, destroy, reap)))

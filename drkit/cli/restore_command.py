@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from drkit.backup.sources.from_config import read_dsn
 from drkit.cli.common import (
     CommandSetup,
     is_verbose,
@@ -31,34 +30,35 @@ from drkit.common.config_option import add_config_option
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
-from drkit.points.archive_names import slug
-from drkit.points.missing_archives import require_point
-from drkit.points.selection import expected_sources_if_any, require_configured_vaults
-from drkit.points.wal_archive import WalArchive
-from drkit.postgres.connection import APPLICATION_NAME
-from drkit.postgres.database_access import NetworkDatabase
 from drkit.providers.resource_planner import EXAMPLE_SERVER
-from drkit.restore import teardown
+from drkit.restore import attempt, report_output, restore_report, teardown
+from drkit.restore.attempt import VaultFallback, execute_plan, running_restores
 from drkit.restore.cluster_restore import ClusterRestore
 from drkit.restore.context import RestoreContext
-from drkit.restore.databases.database_actions import DatabaseRestore
-from drkit.restore.databases.load_and_verify import DumpOrigin
-from drkit.restore.databases.point_in_time import RECOVERED, RECOVERED_FILES, PointInTimeRecovery
-from drkit.restore.databases.single_table import restore_table
-from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
-from drkit.restore.engine import attempt, journal, report_output, restore_report
-from drkit.restore.engine.attempt import VaultFallback, execute_plan, running_restores
-from drkit.restore.engine.report_output import report_path, save_report
-from drkit.restore.engine.step_graph import ResumeDetails, parse_plan
 from drkit.restore.extract_files import extract_sources
 from drkit.restore.fencing import FENCE, check_takeover, require_replaceable
-from drkit.restore.nodes.provision import resources_for_plan
-from drkit.restore.nodes.server_access import TargetMachines, planned_nodes
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, RESUME_WORKLOADS
-from drkit.restore.plan.database_plan import match_database, owner_code_warnings
 from drkit.restore.plan.planner import RestorePlanner, select_sources
+from drkit.restore.provision import resources_for_plan
+from drkit.restore.report_output import report_path, save_report
 from drkit.restore.request import LATEST, RestoreRequest
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
+from drkit.sources.from_config import read_dsn
+from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes
+from drkit.sources.postgres.client.connection import APPLICATION_NAME
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.restore.database_actions import DatabaseRestore
+from drkit.sources.postgres.restore.database_plan import match_database, owner_code_warnings
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.point_in_time import RECOVERED, RECOVERED_FILES, PointInTimeRecovery
+from drkit.sources.postgres.restore.single_table import restore_table
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.sources.postgres.wal.wal_archive import WalArchive
+from drkit.steps import restore_journal as journal
+from drkit.steps.step_graph import ResumeDetails, parse_plan
+from drkit.vault.points.archive_names import slug
+from drkit.vault.points.missing_archives import require_point
+from drkit.vault.points.selection import expected_sources_if_any, require_configured_vaults
 from drkit.vault.vault import ConfiguredVaults
 
 if TYPE_CHECKING:
@@ -69,16 +69,16 @@ if TYPE_CHECKING:
     from drkit.common.config.sections import Target
     from drkit.common.errors import DrkitError
     from drkit.common.progress import Reporter
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import SourceEntry
-    from drkit.points.point import SourceCopies
-    from drkit.points.selection import SelectedSource
-    from drkit.postgres.database_access import RestoreDestination
-    from drkit.restore.databases.single_table import TableRequest
-    from drkit.restore.engine.executor import RestoreWork
-    from drkit.restore.engine.journal import Journal, RestoreHistory
-    from drkit.restore.engine.restore_report import RestoreReport
-    from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.restore.restore_report import RestoreReport
+    from drkit.sources.postgres.client.database_access import RestoreDestination
+    from drkit.sources.postgres.restore.single_table import TableRequest
+    from drkit.steps.executor import RestoreWork
+    from drkit.steps.restore_journal import Journal, RestoreHistory
+    from drkit.steps.step_graph import RestorePlan
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit.vault.points.point import SourceCopies
+    from drkit.vault.points.selection import SelectedSource
 
 
 class RestoreCommand:

@@ -23,7 +23,7 @@ from drkit.cli.completion import complete_runbooks
 if TYPE_CHECKING:
     from drkit.audit.runbook_pages import FilledPage
     from drkit.common.config.model import Config
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 def add_to(app: typer.Typer) -> None:
@@ -76,9 +76,9 @@ def _load_context(config_file: Path | None) -> tuple[Config | None, tuple[Point,
     """Return the configuration, the points (newest first) and notes. Errors become notes, so the runbook prints."""
     from drkit.common.config.loader import find_config, load_config
     from drkit.common.errors import DrkitError
-    from drkit.points.catalog import read_catalog
-    from drkit.points.signing import load_verifier
     from drkit.vault.borg import open_vaults
+    from drkit.vault.points.catalog import read_catalog
+    from drkit.vault.points.signing import load_verifier
 
     config: Config | None = None
     points: tuple[Point, ...] = ()

@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from drkit.common.config.model import Config
-    from drkit.monitor.job_events import JobListener
-    from drkit.schedule.daemon import Daemon
-    from drkit.schedule.job_records import FinishedRun
-    from drkit.schedule.job_runner import JobRunner, SchedulerContext
-    from drkit.schedule.jobs import ScheduledJob
-    from drkit.schedule.kustomize import KustomizeTree
+    from drkit.service.cronjobs.kustomize import KustomizeTree
+    from drkit.service.monitor.job_events import JobListener
+    from drkit.service.schedule.daemon import Daemon
+    from drkit.service.schedule.job_records import FinishedRun
+    from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
+    from drkit.service.schedule.jobs import ScheduledJob
 
 
 _UNSCHEDULED_WARNING = "vault {} has no schedule: it receives no automatic backups"
@@ -92,8 +92,8 @@ def once(
     """
     from drkit.common.config.time_formats import parse_duration
     from drkit.common.errors import BackupFailed, UsageError
-    from drkit.schedule.job_runner import JobRunner
-    from drkit.schedule.jobs import find_job
+    from drkit.service.schedule.job_runner import JobRunner
+    from drkit.service.schedule.jobs import find_job
 
     try:
         retry_seconds = parse_duration(retry_for)
@@ -116,10 +116,10 @@ def _create_job_context(config: Config, file: Path) -> SchedulerContext:
     from drkit.common import process
     from drkit.common.clock import SystemClock
     from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, JsonReporter, make_log
-    from drkit.monitor.notifier import Notifier
-    from drkit.schedule import job_process
-    from drkit.schedule.job_records import JobStore
-    from drkit.schedule.job_runner import SchedulerContext, VaultQueue
+    from drkit.service.monitor.notifier import Notifier
+    from drkit.service.schedule import job_process
+    from drkit.service.schedule.job_records import JobStore
+    from drkit.service.schedule.job_runner import SchedulerContext, VaultQueue
 
     log, cluster, stopping = make_log(), config.cluster.name, threading.Event()
     if is_verbose() and isinstance(log, JsonLog):
@@ -139,7 +139,7 @@ def _run_job(runner: JobRunner, retry_seconds: float) -> tuple[FinishedRun, int]
     from concurrent.futures import ThreadPoolExecutor
 
     from drkit.common import process
-    from drkit.monitor.job_events import JobOutcome
+    from drkit.service.monitor.job_events import JobOutcome
 
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(runner.run_now, retry_seconds)
@@ -172,7 +172,7 @@ def run(
     """
     from drkit.common import process
     from drkit.common.progress import LOG_FORMAT_VARIABLE, LogLevel
-    from drkit.schedule.daemon import Daemon, supervise_wal_archiver
+    from drkit.service.schedule.daemon import Daemon, supervise_wal_archiver
 
     if as_json:
         os.environ[LOG_FORMAT_VARIABLE] = "json"
@@ -206,9 +206,9 @@ def archive(
 
     For databases with `continuous: true`. `schedule run` does this too; use this command with another scheduler.
     """
-    from drkit.backup.wal_archiver import archive_forever
     from drkit.common.errors import ConfigurationError, SourceFailed
-    from drkit.points.wal_archive import WalArchive
+    from drkit.sources.postgres.wal.wal_archive import WalArchive
+    from drkit.sources.postgres.wal.wal_archiver import archive_forever
 
     setup = set_up(config_file)
     if not setup.config.wal_databases:
@@ -259,7 +259,7 @@ def _wait_for_config_change(config_file: Path | None, current: _LoadedSchedule, 
     from drkit.common.config.loader import find_config, read_config_text
     from drkit.common.errors import DrkitError
     from drkit.common.progress import LogLevel
-    from drkit.schedule.daemon import RESYNC_SECONDS
+    from drkit.service.schedule.daemon import RESYNC_SECONDS
 
     last_error = ""
     while True:
@@ -282,7 +282,7 @@ def show(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
     from drkit.common import state
     from drkit.common.clock import SystemClock
     from drkit.common.progress import TextLog
-    from drkit.schedule.job_records import HEADINGS, JobStore, ScheduleView, lock_name
+    from drkit.service.schedule.job_records import HEADINGS, JobStore, ScheduleView, lock_name
 
     config, scheduled = _load_jobs(config_file)
     cluster = config.cluster.name
@@ -307,7 +307,7 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
     from drkit.common import process, state
     from drkit.common.config.loader import find_config
-    from drkit.schedule import daemon
+    from drkit.service.schedule import daemon
 
     config, _ = _load_jobs(config_file)
     for name in config.unscheduled_vaults:
@@ -326,7 +326,7 @@ def unit(config_file: ConfigOption = None, as_json: JsonOption = False) -> None:
 
 def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ...]]:
     from drkit.common.errors import ConfigurationError
-    from drkit.schedule.jobs import configured_jobs
+    from drkit.service.schedule.jobs import configured_jobs
 
     config, file = _read_config(config_file)
     scheduled = configured_jobs(config, file)
@@ -383,8 +383,8 @@ def render_cronjobs(
     from drkit.common.config.secrets import SHARED_CREDENTIALS_HINT, find_shared_credentials
     from drkit.common.config.shares import share_repositories
     from drkit.common.errors import ConfigurationError
-    from drkit.schedule.cronjob_plan import daylight_saving_warnings
-    from drkit.schedule.kustomize import (
+    from drkit.service.cronjobs.cronjob_plan import daylight_saving_warnings
+    from drkit.service.cronjobs.kustomize import (
         obsolete_directories,
         overlay_name,
         read_previous_shares,

@@ -52,8 +52,8 @@ def status(
     The answer is safe, at risk or would be lost, followed by what to fix. Exits with 0 only if it is safe. With
     --verbose, also shows every source, vault, drill, restore and job.
     """
-    from drkit.monitor import status_report
-    from drkit.monitor.status_assessment import SAFE
+    from drkit.service.monitor import status_report
+    from drkit.service.monitor.status_assessment import SAFE
 
     result, vault_error = read_cluster_status(set_up(config_file, uses_records=True))
     if html is not None:
@@ -94,7 +94,7 @@ def metrics(
     job. An unreachable vault is reported as a metric, not as an error. See monitoring/ for alert rules and a dashboard.
     """
     from drkit.common.errors import UsageError
-    from drkit.monitor import prometheus
+    from drkit.service.monitor import prometheus
 
     if serve is not None and (textfile is not None or push or as_json):
         raise UsageError("--serve cannot be combined with --textfile, --push or --json")
@@ -119,7 +119,7 @@ def _serve_metrics(setup: CommandSetup, address: str, port: int, interval: float
     """Serve the last known status, and refresh it every ``interval`` seconds."""
     from drkit.common import process
     from drkit.common.errors import DrkitError
-    from drkit.monitor import prometheus
+    from drkit.service.monitor import prometheus
 
     assessment, _ = read_cluster_status(setup)
     with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
@@ -145,7 +145,7 @@ def notify(
     `notify` in drkit.yaml.
     """
     from drkit.common.clock import SystemClock
-    from drkit.monitor.notifier import Notifier
+    from drkit.service.monitor.notifier import Notifier
 
     setup = set_up(config_file, uses_records=True)
     with reporter() as progress:

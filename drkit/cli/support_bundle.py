@@ -103,7 +103,7 @@ def _register_secrets(config: Config) -> None:
     """Make the secrets in files and variables known for masking. Commands are not run: they may prompt or hang."""
     from drkit.backup.escrow.collect_keys import find_secret_references
     from drkit.common.config import secrets
-    from drkit.postgres.connection import parse_dsn
+    from drkit.sources.postgres.client.connection import parse_dsn
 
     for reference in find_secret_references(config):
         if not isinstance(reference.value, Path) and reference.value.command is None:

@@ -49,7 +49,7 @@ def prune(
     """
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
-    from drkit.restore.engine.journal import points_in_use
+    from drkit.steps.restore_journal import points_in_use
 
     setup = set_up(config_file, pruning=True)
     with reporter() as progress:

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from drkit.backup.verify_results import ReadCoverage, VerifyResults
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config
-    from drkit.points.catalog import Catalog
-    from drkit.points.selection import RecoverySet
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.selection import RecoverySet
 
 
 _MAX_LISTED = 18
@@ -126,7 +126,7 @@ def _finish(findings: VerifyResults, access_errors: list[DrkitError], *, deep: b
 
 
 def _select_sources(catalog: Catalog, point: str, config: Config) -> RecoverySet:
-    from drkit.points.selection import expected_sources_if_any, select_newest, select_point
+    from drkit.vault.points.selection import expected_sources_if_any, select_newest, select_point
 
     if point:
         return select_point(catalog.find(point), accept_incomplete=True)

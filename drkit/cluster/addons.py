@@ -19,7 +19,6 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult, resolve_patches
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests.restorable import strip_generated_fields
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
@@ -28,6 +27,7 @@ from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.common.yaml_writer import dump_yaml
+from drkit.sources.objects.restorable import strip_generated_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -13,19 +13,19 @@ from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import api_errors
 from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists
-from drkit.cluster.manifests.object_diff import ADDED, diff_objects
 from drkit.common import safe_yaml
 from drkit.common.config.patch_section import ChartPatch
 from drkit.common.errors import ConfigurationError, KubeRefused
 from drkit.common.text_format import printable
 from drkit.common.yaml_writer import dump_yaml
+from drkit.sources.objects.object_diff import ADDED, diff_objects
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.cluster.manifests.object_diff import ObjectChange
     from drkit.common.config.patch_section import ObjectPatch
+    from drkit.sources.objects.object_diff import ObjectChange
 
 
 _SERVER_METADATA: Final = frozenset({"creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"})

@@ -26,7 +26,7 @@ class SourceDetails(TypedDict, total=False):
     files: Any
     """The number of a volume's files, or the listing of ``server-files`` by path."""
 
-    # database, and a datastore in PostgreSQL; see drkit.postgres.dump.DumpFacts
+    # database, and a datastore in PostgreSQL; see drkit.sources.postgres.dump.DumpFacts
     fingerprint: dict[str, Any]
     extensions: dict[str, Any]
     schemas: dict[str, dict[str, Any]]
@@ -52,7 +52,7 @@ class SourceDetails(TypedDict, total=False):
     physical: dict[str, str]
     """The ``file``, ``image`` and ``architecture`` of a server that a restore has recovered from its WAL."""
 
-    # datastore; see EtcdFingerprint and SqliteFingerprint in drkit.backup.datastore
+    # datastore; see EtcdFingerprint and SqliteFingerprint in drkit.sources.k3s.datastore
     datastore: str
     server: str
     k3s: str
@@ -65,7 +65,7 @@ class SourceDetails(TypedDict, total=False):
     size: int
     sha256: str
 
-    # manifests; see drkit.cluster.manifests.export.build_details
+    # manifests; see drkit.sources.objects.export.build_details
     format: int
     kinds: dict[str, dict[str, Any]]
     earlier: list[dict[str, Any]]

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object, Watch, WatchableApi
     from drkit.drill.record import Recorder
-    from drkit.postgres.pod_access import PodDatabase
     from drkit.providers.provider import TargetHealth
+    from drkit.sources.postgres.client.pod_access import PodDatabase
 
 
 _JOIN_TIMEOUT_SECONDS = 5.0

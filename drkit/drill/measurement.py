@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from drkit.drill.record import Recorder
     from drkit.drill.resolved_scenario import Probe
     from drkit.drill.snapshot import ClusterSnapshot
-    from drkit.postgres.pod_access import PodDatabase
     from drkit.providers.provider import TargetHealth
+    from drkit.sources.postgres.client.pod_access import PodDatabase
 
 
 _WATCH_SECONDS = 30.0

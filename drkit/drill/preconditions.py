@@ -27,10 +27,10 @@ from drkit.drill.cluster_health import (
 )
 from drkit.drill.faults.api_faults import is_evictable
 from drkit.drill.refusals import BackupAge, BudgetStatus, EtcdMemberHealth, Preconditions
-from drkit.points import selection
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.sql_session import StatementFailed
-from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION
+from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.vault.points import selection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from drkit.drill.probes.probe_database import InstanceAccess
     from drkit.drill.resolved_scenario import Drill
     from drkit.drill.snapshot import PostgresInfo
-    from drkit.points.catalog import Catalog
-    from drkit.points.point import Point
     from drkit.providers.power_control import PowerControl
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.point import Point
 
 
 BACKUP_LIMIT = 26 * 3600.0

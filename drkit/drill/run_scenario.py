@@ -36,12 +36,12 @@ from drkit.drill.refusals import ALL, FORCEABLE, NO_WATCHDOG, blocking_refusals,
 from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, DrillPrediction
 from drkit.drill.snapshot import take_snapshot
 from drkit.drill.target_cluster import find_stand_ins
-from drkit.points import catalog
-from drkit.points.selection import backed_up_names
-from drkit.points.signing import load_verifier
-from drkit.postgres.pod_access import PodDatabase
-from drkit.restore.engine.attempt import running_restores
+from drkit.restore.attempt import running_restores
+from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import catalog
+from drkit.vault.points.selection import backed_up_names
+from drkit.vault.points.signing import load_verifier
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from drkit.drill.snapshot import ClusterSnapshot
     from drkit.drill.target_cluster import DrillCluster
     from drkit.drill.verdict import Verdict
-    from drkit.points.catalog import Catalog
     from drkit.providers.provider import TargetHealth
+    from drkit.vault.points.catalog import Catalog
 
     Predictor = Callable[[KubeApi, Iterable[Node], Config, Drill], DrillPrediction]
 

@@ -19,7 +19,7 @@ from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
 from drkit.drill.run_scenario import ScenarioRunner
 from drkit.drill.target_cluster import open_target_cluster
-from drkit.points.archive_names import slug
+from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

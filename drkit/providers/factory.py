@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from drkit.providers.provider import Provider, ProviderVolume
 
 
-_LAB = "drkit.lab.lab_provider"
+_LAB = "drkit_lab.lab_provider"
 """Loaded by name like a plug-in: the lab is an optional extra that builds on all other packages."""
 
 

@@ -9,17 +9,18 @@ from drkit.cluster.kube.api_errors import DENIALS
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.redaction import mask
 from drkit.restore.context import retry_command
-from drkit.restore.engine.step_graph import DatabaseDetails
 from drkit.restore.fencing import powers_off_after_loading
-from drkit.restore.plan import cluster_plan, database_plan
+from drkit.restore.plan import cluster_plan
+from drkit.sources.postgres.restore import database_plan
+from drkit.steps.step_graph import DatabaseDetails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from drkit.cluster.cnpg import PostgresCluster
     from drkit.restore.context import RestoreContext
-    from drkit.restore.engine.executor import StepAction, StepCall
     from drkit.restore.request import RestoreRequest
+    from drkit.steps.executor import StepAction, StepCall
 
 
 REFUSED_OBJECTS: Final = "refused_objects"

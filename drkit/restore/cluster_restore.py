@@ -7,7 +7,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
@@ -16,30 +15,31 @@ from drkit.common.config.sections import Server
 from drkit.common.errors import PreflightFailed
 from drkit.providers.provider import SSH_PORT
 from drkit.restore.context import RestoreContext, parse_cluster_name, planned_databases
-from drkit.restore.databases import cnpg_spec
-from drkit.restore.databases.database_actions import DatabaseRestore, PodDatabaseSteps
-from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_graph import PostgresDetails
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.cluster_api import AdminApi, ApiHost, report_image_pulls
-from drkit.restore.nodes.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
-from drkit.restore.nodes.provision import ProvisionSteps, load_infrastructure
-from drkit.restore.nodes.server_access import TargetMachines
-from drkit.restore.objects.object_selection import MANIFESTS_SOURCE
-from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
+from drkit.restore.provision import ProvisionSteps, load_infrastructure
 from drkit.restore.traffic_cutover import CutoverSteps
 from drkit.restore.workload_data import CommandSteps, VolumeSteps
+from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.cluster_api import AdminApi, ApiHost, report_image_pulls
+from drkit.sources.k3s.restore.node_steps import DATASTORE, NodeSetups, NodeSteps, external_etcd_hint
+from drkit.sources.k3s.restore.server_access import TargetMachines
+from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE
+from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
+from drkit.sources.postgres.restore import cnpg_spec
+from drkit.sources.postgres.restore.database_actions import DatabaseRestore, PodDatabaseSteps
+from drkit.steps.executor import StepAction
+from drkit.steps.step_graph import PostgresDetails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from drkit.common.config.model import Config
     from drkit.common.config.sections import SshConfig
-    from drkit.restore.engine.executor import StepCall
-    from drkit.restore.engine.journal import RestoreHistory
-    from drkit.restore.nodes.provision import Infrastructure
+    from drkit.restore.provision import Infrastructure
+    from drkit.steps.executor import StepCall
+    from drkit.steps.restore_journal import RestoreHistory
 
 
 class ClusterRestore:

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from drkit.cluster.cnpg import PostgresCluster
-from drkit.restore.engine.step_graph import DatabaseDetails
 from drkit.restore.plan import cluster_plan
+from drkit.steps.step_graph import DatabaseDetails
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
     from drkit.common.source_details import SourceDetails
-    from drkit.points.descriptor import SourceEntry
-    from drkit.postgres.connection import Dsn
-    from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.sources.postgres.client.connection import Dsn
+    from drkit.steps.step_graph import RestorePlan
+    from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.vault import Vault
 
 

@@ -12,21 +12,21 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drkit.cluster.manifests import read_export
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state, tar
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType
-from drkit.points import archive_names, partial_manifests
-from drkit.points.archive_reader import ArchiveSubset, list_volume_files, open_checked, stream_archive
-from drkit.points.point import SourceCopies
+from drkit.sources.objects import partial_manifests, read_export
+from drkit.vault.points import archive_names
+from drkit.vault.points.archive_reader import ArchiveSubset, list_volume_files, open_checked, stream_archive
+from drkit.vault.points.point import SourceCopies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from drkit.common.progress import Reporter, Task
     from drkit.common.tar import EntryReader, TarEntry, TarInput
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.vault import Vault
 
 

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     from drkit.common.config.sections import Target
     from drkit.providers.provider import DesiredResources, Provider
-    from drkit.restore.engine.executor import StepCall
     from drkit.restore.request import RestoreRequest
+    from drkit.steps.executor import StepCall
 
     StepResults = Mapping[str, Mapping[str, Any]]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from datetime import datetime  # noqa: TC003 - pydantic reads the annotations when a journal is parsed
+from datetime import datetime
 
 LATEST = "latest"
 FROM_BACKUP, KEEP_EXISTING = "backup", "existing"

@@ -14,17 +14,17 @@ from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
-from drkit.points import archive_names
-from drkit.points.archive_names import point_time
 from drkit.providers import factory, naming
 from drkit.restore import old_cluster
+from drkit.restore.attempt import lock_target
 from drkit.restore.cluster_restore import find_existing_api_host
-from drkit.restore.engine import journal
-from drkit.restore.engine.attempt import lock_target
 from drkit.restore.fencing import FENCE
-from drkit.restore.nodes.cluster_api import open_api_access
-from drkit.restore.nodes.server_access import target_ssh_settings
-from drkit.restore.objects.isolation import reap_namespaces
+from drkit.sources.k3s.restore.cluster_api import open_api_access
+from drkit.sources.k3s.restore.server_access import target_ssh_settings
+from drkit.sources.objects.restore.isolation import reap_namespaces
+from drkit.steps import restore_journal as journal
+from drkit.vault.points import archive_names
+from drkit.vault.points.archive_names import point_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
     from drkit.common.config.model import Config
     from drkit.common.progress import Reporter
-    from drkit.points.point import Point
     from drkit.providers.provider import Provider, ResourceResult
-    from drkit.restore.engine.journal import Journal
+    from drkit.steps.restore_journal import Journal
+    from drkit.vault.points.point import Point
 
 
 @dataclass(frozen=True)

@@ -13,17 +13,17 @@ from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.providers.provider import HEALTHY, DnsRecordSet
 from drkit.restore import fencing, old_cluster
-from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_graph import DnsDetails
-from drkit.restore.nodes.node_replacement import ip_family
 from drkit.restore.plan import cluster_plan
+from drkit.sources.k3s.restore.node_replacement import ip_family
+from drkit.steps.executor import StepAction
+from drkit.steps.step_graph import DnsDetails
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from drkit.providers.provider import TargetHealth
-    from drkit.restore.engine.executor import StepCall
-    from drkit.restore.nodes.provision import Infrastructure
+    from drkit.restore.provision import Infrastructure
+    from drkit.steps.executor import StepCall
 
 
 _HEALTHY_SECONDS = 300.0

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import run_borg_server
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from drkit.cluster.nodes.node import Node
     from drkit.cluster.nodes.ssh import SshNode
     from drkit.common.streams import ProcessOutput
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 
 MARK = f"31415{os.getpid()}"

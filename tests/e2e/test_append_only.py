@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import run_borg_server
 from tests.support.runbooks import pages
 from tests.support.site import BORG, PASSPHRASE, Site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

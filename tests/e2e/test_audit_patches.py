@@ -20,10 +20,10 @@ from drkit.audit.audit_report import format_fix
 from drkit.audit.audit_snapshot import qualified_kind
 from drkit.audit.from_live_cluster import collect_objects
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
-from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
 from drkit.common.config.patch_section import ObjectPatch
-from drkit.lab import cnpg
-from drkit.lab.releases import MANIFEST_VARIABLE
+from drkit.sources.objects.object_diff import REMOVED, diff_objects
+from drkit_lab import cnpg
+from drkit_lab.releases import MANIFEST_VARIABLE
 from tests.support.audit.cluster_changes import add_objects, config_map, deployment
 from tests.support.audit.fix_simulator import KINDS, reschedule
 from tests.support.audit.reference_cluster import NOW, hardened, snapshot

@@ -24,15 +24,15 @@ from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import ClusterBusy, ConfigurationError, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import PlainReporter
-from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
-from drkit.restore.nodes.cluster_api import AdminApi, ApiHost
-from drkit.restore.nodes.node_steps import NodeSteps
-from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
-from drkit.restore.objects.suspend_workloads import suspend
 from drkit.restore.request import RestoreRequest
+from drkit.sources.k3s.restore.cluster_api import AdminApi, ApiHost
+from drkit.sources.k3s.restore.node_steps import NodeSteps
+from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
+from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
+from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube import sample_objects
 from tests.support.lab.planes import Plane, plane
 from tests.support.vault.memory_vault import MemoryVault
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.cluster.kube.api import Object
-    from drkit.restore.engine.executor import StepAction
-    from drkit.restore.nodes.node_steps import NodeSetups
-    from drkit.restore.nodes.server_access import TargetMachines
+    from drkit.sources.k3s.restore.node_steps import NodeSetups
+    from drkit.sources.k3s.restore.server_access import TargetMachines
+    from drkit.steps.executor import StepAction
     from tests.support.kube.manifest_export import Exported
 
 
@@ -104,7 +104,7 @@ def objects() -> list[Object]:
 def exported() -> Iterator[Exported]:
     """Export a cluster that contains the sample objects."""
     with plane() as old:
-        definitions = (resources.files("drkit.lab.cnpg") / "crds.yaml").read_text(encoding="utf-8")
+        definitions = (resources.files("drkit_lab.cnpg") / "crds.yaml").read_text(encoding="utf-8")
         old.kubectl("apply", "--server-side", "-f", "-", stdin=definitions)
         for plural in ("clusters", "poolers"):
             old.kubectl("wait", "--for=condition=Established", f"crd/{plural}.postgresql.cnpg.io")
@@ -209,7 +209,7 @@ def test_database_clients_stay_suspended_until_released(exported: Exported, new_
 def test_missing_object_is_named_and_changed_object_warns(
     exported: Exported, new_cluster: Plane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._COMPLETE_SECONDS", 0.0)
     with action_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
@@ -243,7 +243,7 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
     with plane() as old:
         old.make(operator())
         exported = old.export()
-    monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 2.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 2.0)
     with action_runner(exported, new_cluster) as runner:
         runner.run("apply")
         runner.run("resume-workloads")
@@ -251,7 +251,7 @@ def test_operators_are_awaited_and_reported_if_not_ready(new_cluster: Plane, mon
         (warning,) = runner.journal.texts("warning")
         assert warning.startswith("Deployment shop/operator: operator is not ready: 0 of 1 pods are ready: ")
         assert warning.endswith(", after 2 s of waiting")
-        monkeypatch.setattr("drkit.restore.objects.object_steps._OPERATORS_SECONDS", 60.0)
+        monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OPERATORS_SECONDS", 60.0)
         # Without nodes, a Deployment only becomes ready by scaling to zero.
         scaled = Timer(2.0, new_cluster.kubectl, ("scale", "deployment", "operator", "-n", "shop", "--replicas=0"))
         scaled.start()

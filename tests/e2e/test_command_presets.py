@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.commands.presets import count_records
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
-from drkit.lab.ports import free_port
 from drkit.restore.plan.rebuild_spec import MANIFESTS
+from drkit.sources.commands.presets import count_records
+from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
+from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
 
 
 PASSWORD = """p'a"s $w#rd"""

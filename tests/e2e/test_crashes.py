@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.restore.databases.staging_database import staging_name
+from drkit.sources.postgres.restore.staging_database import staging_name
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.processes import command_line, descendants, environment, find_descendant, is_alive
 from tests.support.site import PASSPHRASE, Site, finish

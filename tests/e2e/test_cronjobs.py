@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 
-from drkit.schedule.cronjob_objects import labels
+from drkit.service.cronjobs.cronjob_objects import labels
 from tests.support.lab.cronjobs import (
     NAMESPACE,
     SUITE,

@@ -9,7 +9,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

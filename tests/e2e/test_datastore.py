@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.datastore.detect import ServerInspection, inspect_server
-from drkit.backup.datastore.external_datastores import snapshot_external_etcd
-from drkit.backup.sources import datastore
-from drkit.backup.sources.datastore import DatastoreSource
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes import ssh
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-from drkit.lab.containers import is_listening
-from drkit.lab.storage_box_server import generate_ssh_key
+from drkit.sources.k3s.datastore import datastore_source as datastore
+from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+from drkit.sources.k3s.datastore.detect import ServerInspection, inspect_server
+from drkit.sources.k3s.datastore.external_datastores import snapshot_external_etcd
+from drkit_lab.containers import is_listening
+from drkit_lab.storage_box_server import generate_ssh_key
 from tests.contract.node_suite import NodeSuite, ssh_node_script
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.node_access import (

@@ -17,15 +17,15 @@ import psycopg
 import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.lab import packages
-from drkit.postgres import programs
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.sql_session import StatementFailed, try_statement
-from drkit.restore.databases import load_and_verify
-from drkit.restore.databases.single_table import TableRequest, restore_table
-from drkit.restore.databases.staging_database import staging_name
-from drkit.restore.databases.target_database import database_session
-from drkit.restore.nodes.restore_datastore import _load as load_datastore
+from drkit.sources.k3s.restore.restore_datastore import _load as load_datastore
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.sql_session import StatementFailed, try_statement
+from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
+from drkit.sources.postgres.restore.staging_database import staging_name
+from drkit.sources.postgres.restore.target_database import database_session
+from drkit_lab import packages
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -352,7 +352,7 @@ def test_errors_and_toc_are_bounded(
     old_server.create(f"create domain pg_catalog.odd as text; create view long as select '{'x' * 500_000}'::odd")
     backup = back_up(old_server.access(), tmp_path)
     new_server.clear()
-    monkeypatch.setattr(f"drkit.postgres.{limit}", 200_000)
+    monkeypatch.setattr(f"drkit.sources.postgres.{limit}", 200_000)
     with pytest.raises(RestoreFailed, match="more than 200000 bytes"):
         backup.restore(new_server.access(route))
 

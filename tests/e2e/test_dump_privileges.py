@@ -9,17 +9,17 @@ import psycopg
 import pytest
 
 from drkit.common.errors import RestoreFailed
-from drkit.postgres import roles
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.pod_access import PodDatabase
-from drkit.restore.databases import load_and_verify
+from drkit.sources.postgres import roles
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.restore import load_and_verify
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, create_roles, start_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.postgres.load_dump import RefusedObject
+    from drkit.sources.postgres.load.load_dump import RefusedObject
 
 pytestmark = pytest.mark.slow
 

@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cli.checks import service_checks
-from drkit.cli.checks.runner import CheckNote
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, SourceFailed, VerificationFailed
-from drkit.lab import packages
-from drkit.postgres import programs, refused_rows
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.pod_access import PodDatabase
-from drkit.restore.databases import cnpg_clone, load_and_verify, target_database
+from drkit.setup.checks import service_checks
+from drkit.setup.checks.runner import CheckNote
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.load import refused_rows
+from drkit.sources.postgres.restore import cnpg_clone, load_and_verify, target_database
+from drkit_lab import packages
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -34,7 +35,7 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

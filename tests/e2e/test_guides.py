@@ -18,14 +18,14 @@ import pytest
 
 from drkit.common.errors import NOT_SAFE, VaultUnreachable
 from drkit.common.progress import PlainReporter
-from drkit.lab import running_lab
-from drkit.lab.generated_files import HCLOUD_TOKEN
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.image_recipes import POSTGRES, read_recipe
-from drkit.lab.packages import install_postgresql
-from drkit.lab.rehearse import destroy_nodes
-from drkit.lab.storage_box_server import run_storage_box
-from drkit.lab.workload import artifacts
+from drkit_lab import running_lab
+from drkit_lab.generated_files import HCLOUD_TOKEN
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.image_recipes import POSTGRES, read_recipe
+from drkit_lab.packages import install_postgresql
+from drkit_lab.rehearse import destroy_nodes
+from drkit_lab.storage_box_server import run_storage_box
+from drkit_lab.workload import artifacts
 from tests.e2e.test_volumes import build_image
 from tests.support.guide_reader import Reader, fill_in
 from tests.support.lab.cluster_queries import cluster_status
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.lab.lab_commands import LabUser
 
 

@@ -17,8 +17,8 @@ import pyrage
 import pytest
 
 from drkit.common.config.loader import load_config
-from drkit.points.signing import existing_signer, load_verifier
 from drkit.vault.borg import default_encryption
+from drkit.vault.points.signing import existing_signer, load_verifier
 from tests.support.processes import command_line, descendants, environment
 from tests.support.runbooks import pages
 from tests.support.site import BORG, DRKIT, PASSPHRASE, Site
@@ -27,8 +27,8 @@ from tests.support.vault.run_key_rotation import kill_rotation_at
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

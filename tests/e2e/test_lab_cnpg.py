@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import releases
+from drkit_lab import releases
 from tests.support.lab.cluster_queries import (
     CLUSTERS,
     apply,

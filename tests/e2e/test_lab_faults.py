@@ -11,11 +11,11 @@ from drkit.drill.faults import watchdog
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
 from drkit.drill.resolved_scenario import Injection
-from drkit.lab import containers, running_lab
-from drkit.lab.containers import RUNNING
-from drkit.lab.lab_provider import LabPower
-from drkit.lab.topology import ContainerRole
 from drkit.providers.power_control import ProviderRevert
+from drkit_lab import containers, running_lab
+from drkit_lab.containers import RUNNING
+from drkit_lab.lab_provider import LabPower
+from drkit_lab.topology import ContainerRole
 from tests.contract.fault_suite import LONG, FaultSuite
 from tests.support.lab.node_access import connect_node
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.topology import LabTopology
     from tests.contract.fault_suite import EffectCheck, FaultFactory
     from tests.support.lab.lab_commands import LabUser
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.docker_engine import LABEL
-from drkit.lab.image_recipes import BASE_IMAGE
-from drkit.lab.k3s import standin_build
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.image_recipes import BASE_IMAGE
+from drkit_lab.k3s import standin_build
 from tests.support.lab.docker_containers import labeled_container
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_ST
 Lab = dict[str, Any]
 
 _IMPATIENT_DRKIT = (
-    "from drkit.cli.main import main; from drkit.lab import lifecycle; lifecycle._READY_SECONDS = 10; main()"
+    "from drkit.cli.main import main; from drkit_lab import lifecycle; lifecycle._READY_SECONDS = 10; main()"
 )
 _LIBRARY = "/usr/local/lib/k3s-standin"
 _SELF_EXTRACTOR = f"""\

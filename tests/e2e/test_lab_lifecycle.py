@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers
-from drkit.lab.docker_engine import LABEL
-from drkit.lab.lifecycle import parse_heartbeats
+from drkit_lab import containers
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.lifecycle import parse_heartbeats
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh, wait_for_lab_command
 from tests.support.waiting import until
 

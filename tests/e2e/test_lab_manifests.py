@@ -14,13 +14,13 @@ import pytest
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
-from drkit.cluster.manifests import apply_order
-from drkit.cluster.manifests.dry_run import dry_run_objects
-from drkit.cluster.manifests.export import manifest_path
-from drkit.cluster.manifests.restorable import SKIPPED_KINDS, without_cluster_ip
 from drkit.common.errors import KubeRefused
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import spool_objects
+from drkit.sources.objects import apply_order
+from drkit.sources.objects.dry_run import dry_run_objects
+from drkit.sources.objects.export import manifest_path
+from drkit.sources.objects.restorable import SKIPPED_KINDS, without_cluster_ip
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported, export
 from tests.support.lab.lab_commands import kubectl

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers, docker_engine, routing_config
-from drkit.lab.generated_files import ContainerFile
+from drkit_lab import containers, docker_engine, routing_config
+from drkit_lab.generated_files import ContainerFile
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.waiting import until
 

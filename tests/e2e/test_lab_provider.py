@@ -11,10 +11,6 @@ import pytest
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig, Target
-from drkit.lab import containers, running_lab
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.lab_provider import LabProvider
-from drkit.lab.topology import ContainerRole
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner.cloud_api import require_resource
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
@@ -22,6 +18,10 @@ from drkit.providers.hetzner.project import read_project, select_cluster_resourc
 from drkit.providers.hetzner.servers import public_addresses
 from drkit.providers.provider import HEALTHY, DnsRecordSet
 from drkit.providers.resource_planner import plan_resources
+from drkit_lab import containers, running_lab
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.lab_provider import LabProvider
+from drkit_lab.topology import ContainerRole
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE, RecordingReporter
 from tests.support.lab.node_access import shell
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.topology import LabTopology
     from drkit.providers.provider import DesiredResources, Provider, ProvisionedServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.topology import LabTopology
     from tests.support.lab.lab_commands import LabUser
 
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.common.config.loader import load_config
-from drkit.lab import containers, docker_engine, running_lab
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.topology import ContainerRole, docker_name
 from drkit.providers import factory, naming
+from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.topology import ContainerRole, docker_name
 from tests.support import ROOT
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.lab.lab_commands import COLD_START_SECONDS
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from docker import DockerClient
     from docker.models.containers import Container
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.topology import LabTopology
     from tests.support.lab.lab_commands import LabUser
 
 

@@ -14,15 +14,15 @@ import pytest
 
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
-from drkit.lab import image_recipes, lifecycle, packages, releases, running_lab
-from drkit.lab.generated_files import locate_lab_files
-from drkit.lab.image_build import ensure_base, ensure_image, ensure_lab_node, ensure_layer
-from drkit.lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
-from drkit.lab.k3s import standin_build
-from drkit.lab.lab_status import collect_status
-from drkit.lab.stand_in_policy import REAL_VARIABLE
-from drkit.lab.topology import LabSpec
-from drkit.lab.workload import artifacts
+from drkit_lab import image_recipes, lifecycle, packages, releases, running_lab
+from drkit_lab.generated_files import locate_lab_files
+from drkit_lab.image_build import ensure_base, ensure_image, ensure_lab_node, ensure_layer
+from drkit_lab.image_recipes import ContextFile, ImageLayer, ImageRecipe
+from drkit_lab.k3s import standin_build
+from drkit_lab.lab_status import collect_status
+from drkit_lab.stand_in_policy import REAL_VARIABLE
+from drkit_lab.topology import LabSpec
+from drkit_lab.workload import artifacts
 from tests.support.lab.image_mirror import Mirror, serving
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import docker_engine
+from drkit_lab import docker_engine
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.lab.lab_commands import COLD_START_SECONDS, run_ssh
 from tests.support.site import BORG, PASSPHRASE, Site

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit.lab.image_build import ensure_base
-from drkit.lab.k3s import standin_build
-from drkit.lab.k3s.standin_build import GoModule
-from drkit.monitor import prometheus
-from drkit.monitor.status_facts import EscrowFacts, JobFacts
+from drkit.service.monitor import prometheus
+from drkit.service.monitor.status_facts import EscrowFacts, JobFacts
+from drkit_lab.image_build import ensure_base
+from drkit_lab.k3s import standin_build
+from drkit_lab.k3s.standin_build import GoModule
 from tests.e2e.test_schedule_once import NIGHTLY
 from tests.support import ROOT
 from tests.support.prometheus import pushgateway, query_api, run_prometheus

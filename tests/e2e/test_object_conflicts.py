@@ -8,15 +8,15 @@ import pytest
 
 from drkit.cluster.kube.api import Resource
 from drkit.common.errors import RestoreFailed
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import spool_objects
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.lab.planes import Plane, plane
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.cluster.kube.api import Object
-    from drkit.restore.objects.apply import ApplySummary
+    from drkit.sources.objects.restore.apply import ApplySummary
 
 
 # Building the control plane needs the same tools as the lab.

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests import restorable
-from drkit.cluster.manifests.dry_run import dry_run_objects
-from drkit.restore.objects.apply import ObjectsRefused, apply
-from drkit.restore.objects.object_selection import parse_selector, select_objects, spool_objects
-from drkit.restore.objects.object_verification import verify_objects
+from drkit.sources.objects import restorable
+from drkit.sources.objects.dry_run import dry_run_objects
+from drkit.sources.objects.restore.apply import ObjectsRefused, apply
+from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.object_verification import verify_objects
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
 

@@ -12,12 +12,12 @@ import pytest
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import get_if_exists
 from drkit.common.errors import KubeRefused
-from drkit.restore.nodes.cluster_api import resume_workloads
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.isolation import RehearsalFilter, rename_in_objects
-from drkit.restore.objects.object_selection import parse_selector, select_objects, spool_objects
-from drkit.restore.objects.object_verification import verify_objects
-from drkit.restore.objects.suspend_workloads import suspend
+from drkit.sources.k3s.restore.cluster_api import resume_workloads
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
+from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.object_verification import verify_objects
+from drkit.sources.objects.restore.suspend_workloads import suspend
 from tests.e2e.test_object_fidelity import (
     ANY_OBJECT,
     CLAIMS,

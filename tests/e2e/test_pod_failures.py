@@ -16,8 +16,8 @@ import urllib3
 import yaml
 
 from drkit.common.config.loader import load_config
-from drkit.points import archive_names
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import archive_names
 from tests.support.lab.cluster_queries import cluster_status, get_object, is_healthy, list_objects
 from tests.support.lab.cronjobs import (
     NAMESPACE,

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Self
 
 import pytest
 
-from drkit.backup.sources.dsn_databases import open_dump
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.sql_session import quote_identifier
-from drkit.restore.databases import load_and_verify, staging_database, target_database
-from drkit.restore.databases.load_and_verify import DumpOrigin
-from drkit.restore.databases.target_database import TargetDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import quote_identifier
+from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.restore import load_and_verify, staging_database, target_database
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.target_database import TargetDatabase
 from tests.e2e.test_round_trip import COMPLEX_SCHEMA
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.builders import source
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from drkit.common.errors import DrkitError
     from drkit.common.source_details import SourceDetails
-    from drkit.lab.postgres import LabPostgres
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit_lab.postgres import LabPostgres
 
 pytestmark = pytest.mark.slow
 

@@ -12,21 +12,22 @@ from typing import TYPE_CHECKING
 import psycopg
 import pytest
 
-from drkit.backup import final_backup, wal_archiver, wal_maintenance
 from drkit.backup.escrow.collect_keys import collect_key_material
-from drkit.backup.sources.from_config import configured_sources
-from drkit.backup.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
-from drkit.backup.wal_recovery import recover
 from drkit.common.config.loader import load_config
 from drkit.common.errors import BackupFailed, SourceFailed, VerificationFailed
 from drkit.common.streams import MemoryStream
-from drkit.lab import packages
-from drkit.points.catalog import Catalog
-from drkit.points.wal_archive import WalArchive, recovery_windows
-from drkit.postgres import programs
-from drkit.restore.databases.point_in_time import PointInTimeRecovery
 from drkit.restore.request import RestoreRequest
+from drkit.sources.from_config import configured_sources
+from drkit.sources.postgres import final_backup
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
+from drkit.sources.postgres.wal import wal_archiver, wal_maintenance
+from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows
+from drkit.sources.postgres.wal.wal_archiver import WalArchiver, WalSpool, archive_now, back_up_stream
+from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.vault.borg import open_vaults
+from drkit.vault.points.catalog import Catalog
+from drkit_lab import packages
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.site import finish
 from tests.support.waiting import until
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 pytestmark = pytest.mark.slow
 

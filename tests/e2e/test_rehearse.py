@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab import containers
+from drkit_lab import containers
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 
 if TYPE_CHECKING:

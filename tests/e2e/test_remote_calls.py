@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.storage_box_server import run_storage_box
+from drkit_lab.storage_box_server import run_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

@@ -11,17 +11,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup import wal_archiver, wal_maintenance
-from drkit.backup.wal_archiver import WalArchiver, archive_now, back_up_stream
-from drkit.backup.wal_streams import WalStream, free_wal_bytes
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.points.catalog import Catalog
-from drkit.postgres import replication
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.replication import SlotDropped
-from drkit.restore.databases.point_in_time import PointInTimeRecovery
 from drkit.restore.request import RestoreRequest
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
+from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
+from drkit.sources.postgres.wal.replication import SlotDropped
+from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
+from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
 from drkit.vault.borg import open_vaults
+from drkit.vault.points.catalog import Catalog
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until
@@ -29,7 +28,7 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.postgres.replication import WalPrimary
+    from drkit.sources.postgres.wal.replication import WalPrimary
 
 pytestmark = pytest.mark.slow
 

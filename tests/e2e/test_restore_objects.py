@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.image_recipes import POSTGRES
-from drkit.lab.topology import LabSpec, plan_topology
-from drkit.lab.workload import artifacts
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.isolation import rename_in_objects
-from drkit.restore.objects.object_selection import parse_selector, select_objects, spool_objects
-from drkit.restore.objects.object_verification import verify_objects
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.isolation import rename_in_objects
+from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.object_verification import verify_objects
+from drkit_lab.image_recipes import POSTGRES
+from drkit_lab.topology import LabSpec, plan_topology
+from drkit_lab.workload import artifacts
 from tests.support.kube import sample_objects
 from tests.support.lab.planes import Plane, plane
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cluster.kube.api import Object
-    from drkit.restore.objects.object_selection import SpooledObjects
+    from drkit.sources.objects.restore.object_selection import SpooledObjects
     from tests.support.kube.manifest_export import Exported
 
 

@@ -10,11 +10,11 @@ import pytest
 from hcloud.load_balancers import LoadBalancerTarget, LoadBalancerTargetLabelSelector
 from ruamel.yaml import YAML
 
-from drkit.lab import containers, running_lab
-from drkit.lab.docker_engine import LABEL
-from drkit.lab.generated_files import ContainerFile
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.topology import ContainerRole, docker_name
+from drkit_lab import containers, running_lab
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.generated_files import ContainerFile
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.topology import ContainerRole, docker_name
 from tests.support.hetzner.old_cluster import RecordingReporter, power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.lab.lost_cluster import spare_machines, wait_for_command
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from docker.models.containers import Container
     from hcloud.load_balancers import BoundLoadBalancer
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.support.lab.lab_commands import LabUser
     from tests.support.site import Site
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.postgres.connection import libpq_environment
+from drkit.sources.postgres.client.connection import libpq_environment
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.site import Site
 
 pytestmark = pytest.mark.slow

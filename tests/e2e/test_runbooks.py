@@ -16,10 +16,10 @@ import pyrage
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit.lab import docker_engine, running_lab
-from drkit.lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.rehearse import declare_coredns_patch
+from drkit_lab import docker_engine, running_lab
+from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.rehearse import declare_coredns_patch
 from tests.support.hetzner.old_cluster import power_off
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.lost_cluster import SPARES, workload_images

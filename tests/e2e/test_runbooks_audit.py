@@ -16,9 +16,9 @@ import pytest
 
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
-from drkit.lab import running_lab
-from drkit.lab.generated_files import HCLOUD_TOKEN, locate_lab_files
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab import running_lab
+from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from tests.support.lab.lab_commands import COLD_START_SECONDS, ssh
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import ALERTS, AUDIT, pages

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.generated_files import write_separate_config
+from drkit_lab.generated_files import write_separate_config
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.drill.verdict import INVALID, PASSED, outcome_label
-from drkit.restore.nodes.stale_objects import NODES, PODS
+from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import NAMESPACES, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig

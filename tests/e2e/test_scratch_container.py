@@ -12,7 +12,7 @@ import pytest
 
 from drkit.common import state
 from drkit.common.progress import PlainReporter
-from drkit.postgres.scratch import container
+from drkit.sources.postgres.scratch import container
 from tests.e2e.test_crashes import _stderr_so_far
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.postgres.stand_in_image import docker, require_docker

@@ -18,12 +18,12 @@ import pytest
 from psycopg import sql
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.cluster.nodes import file_archive
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
+from drkit.sources.k3s import file_archive
 from drkit.vault.borg import open_vaults
 from tests.support.hetzner import hetzner_stub
 from tests.support.http_sink import Sink, sink
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
-    from drkit.backup.sources.source import SourceStream
-    from drkit.lab.postgres import LabPostgres
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit.steps.source import SourceStream
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.kube.api_server import MemoryApi
 
 pytestmark = pytest.mark.slow

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.wal_streams import _RELAY_SCRIPT
 from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.lab import running_lab
-from drkit.lab.workload.artifacts import _import_archive
-from drkit.postgres.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.wal.wal_streams import _RELAY_SCRIPT
+from drkit_lab import running_lab
+from drkit_lab.workload.artifacts import _import_archive
 from tests.e2e.test_volumes import build_image
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.site import PASSPHRASE, Site, finish
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
     from drkit.cluster.kube.api import PodProcess
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]

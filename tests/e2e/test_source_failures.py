@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from drkit.lab.ports import free_port
+from drkit_lab.ports import free_port
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.processes import find_descendants, is_alive
 from tests.support.site import Site, finish

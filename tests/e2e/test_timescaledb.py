@@ -9,13 +9,13 @@ import pytest
 
 from drkit.backup.verify_deep import ContentReport
 from drkit.common.progress import PlainReporter
-from drkit.lab.docker_engine import LABEL
-from drkit.lab.image_build import ensure_image
-from drkit.lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
-from drkit.lab.packages import install_postgresql
-from drkit.lab.ports import free_port
-from drkit.lab.postgres import LabPostgres
-from drkit.postgres import programs
+from drkit.sources.postgres.client import programs
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.image_build import ensure_image
+from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
+from drkit_lab.packages import install_postgresql
+from drkit_lab.ports import free_port
+from drkit_lab.postgres import LabPostgres
 from tests.support.lab.docker_containers import labeled_container
 from tests.support.postgres.dump_routes import CaseServer, back_up, verify_deep
 from tests.support.waiting import until

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.ports import free_port
-from drkit.lab.storage_box_server import run_borg_server
+from drkit_lab.ports import free_port
+from drkit_lab.storage_box_server import run_borg_server
 from tests.support.site import BORG, PASSPHRASE, Site, finish
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
-from drkit.cluster import volume_claims
-from drkit.cluster.volume_claims import build_mount_pod
-from drkit.restore.nodes import stale_objects
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import spool_objects
-from drkit.restore.objects.object_verification import verify_objects
+from drkit.sources.k3s.restore import stale_objects
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.object_selection import spool_objects
+from drkit.sources.objects.restore.object_verification import verify_objects
+from drkit.sources.volumes import volume_claims
+from drkit.sources.volumes.volume_claims import build_mount_pod
 from tests.support.lab.planes import plane
 from tests.support.waiting import until
 

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any
 import hcloud
 import pytest
 
-from drkit.cluster import volume_claims
 from drkit.cluster.kube import fields
 from drkit.common.progress import PlainReporter
-from drkit.lab import running_lab
-from drkit.lab.generated_files import IMAGE, LOCATION, SERVER_TYPE
-from drkit.lab.hetzner_api.container_backend import serve_lab_api
-from drkit.lab.image_build import ensure_image
-from drkit.lab.image_recipes import BASE_IMAGE, ContextFile, ImageRecipe
-from drkit.lab.workload.artifacts import _import_archive
+from drkit.sources.volumes import volume_claims
+from drkit_lab import running_lab
+from drkit_lab.generated_files import IMAGE, LOCATION, SERVER_TYPE
+from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.image_build import ensure_image
+from drkit_lab.image_recipes import BASE_IMAGE, ContextFile, ImageRecipe
+from drkit_lab.workload.artifacts import _import_archive
 from tests.support.lab.csi_controller import CsiController
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.lab.lost_cluster import wait_for_command
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from docker import DockerClient
 
     from drkit.cluster.kube.api import KubeClient, Object
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.lab.lab_commands import LabUser
 
 

@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.backup import wal_recovery
-from drkit.backup.wal_archiver import archive_now, back_up_stream
-from drkit.backup.wal_recovery import recover
-from drkit.backup.wal_verification import choose_time, compare_with_dump, verify_time
 from drkit.common.errors import VerificationFailed
-from drkit.points.wal_archive import recovery_windows
-from drkit.postgres.database_access import PsycopgSession
-from drkit.postgres.scratch.server import unpack_base_backup
+from drkit.sources.postgres.client.database_access import PsycopgSession
+from drkit.sources.postgres.scratch.server import unpack_base_backup
+from drkit.sources.postgres.wal import wal_recovery
+from drkit.sources.postgres.wal.wal_archive import recovery_windows
+from drkit.sources.postgres.wal.wal_archiver import archive_now, back_up_stream
+from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.sources.postgres.wal.wal_verification import choose_time, compare_with_dump, verify_time
 from tests.support.postgres.archived_server import Shop, shop
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.source_details import SourceDetails
-    from drkit.points.wal_archive import RecoveryWindow
+    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow
 
 pytestmark = pytest.mark.slow
 

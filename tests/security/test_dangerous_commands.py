@@ -14,7 +14,7 @@ from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.restore.engine import journal
+from drkit.steps import restore_journal as journal
 from drkit.vault.borg import open_vaults
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.provider import ProvisionedServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 RESTORE = "20250301t040000z-abc123"

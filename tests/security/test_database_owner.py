@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 import pytest
 
-from drkit.backup.datastore.external_datastores import _query_kine
-from drkit.backup.sources.dsn_databases import GlobalsSource
 from drkit.common.errors import SourceFailed
-from drkit.postgres import dump, system_catalog
-from drkit.postgres.connection import parse_dsn
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.sql_session import quote_identifier
+from drkit.sources.k3s.datastore.external_datastores import _query_kine
+from drkit.sources.postgres import dump, system_catalog
+from drkit.sources.postgres.client.connection import parse_dsn
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import quote_identifier
+from drkit.sources.postgres.dsn_databases import GlobalsSource
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.pooler import pooler
 from tests.support.stages import not_applicable
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.postgres.connection import Dsn
-    from drkit.postgres.database_access import DumpSource
+    from drkit.sources.postgres.client.connection import Dsn
+    from drkit.sources.postgres.client.database_access import DumpSource
+    from drkit_lab.postgres import LabPostgres
     from tests.support.site import Site
 
     DatabaseRoute = Callable[[str], DumpSource]

@@ -16,11 +16,11 @@ from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import ClusterConfig, HealthUrl, Server, SshConfig
 from drkit.common.errors import PreflightFailed
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.ssh_provider import SshProvider
 from drkit.restore import cluster_restore
-from drkit.restore.nodes import cluster_api
 from drkit.restore.traffic_cutover import CutoverSteps
+from drkit.sources.k3s.restore import cluster_api
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
 from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 PRIVATE = ClusterConfig(name="docfast", ssh=SshConfig(jump="bastion"))

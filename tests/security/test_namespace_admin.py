@@ -11,22 +11,22 @@ import pytest
 import yaml
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources import cnpg_databases
-from drkit.cli.checks import cluster_checks
-from drkit.cli.checks.cluster_checks import ApiPermission
-from drkit.cli.checks.runner import run_check
-from drkit.cluster import volume_claims
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, SourceFailed, VerificationFailed, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.lab.packages import ensure_kubernetes
-from drkit.points import descriptor, signing
-from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION, suspend
-from drkit.schedule.kustomize import render_tree, write_tree
+from drkit.service.cronjobs.kustomize import render_tree, write_tree
+from drkit.setup.checks import cluster_checks
+from drkit.setup.checks.cluster_checks import ApiPermission
+from drkit.setup.checks.runner import run_check
+from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
+from drkit.sources.postgres import cnpg_databases
+from drkit.sources.volumes import volume_claims
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import descriptor, signing
+from drkit_lab.packages import ensure_kubernetes
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.fake_pod import LocalPod
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from drkit.cli.checks.runner import CheckResult
     from drkit.cluster.kube.api import KubeClient, Object
+    from drkit.setup.checks.runner import CheckResult
     from tests.support.kube.fake_pod import LocalExecution
     from tests.support.site import Site
 
@@ -267,7 +267,7 @@ def test_hostile_pod_does_not_stop_other_backups(
     """A pod that prints garbage or floods drkit fails as one source, and the point is sealed."""
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, site.env()[name])
-    monkeypatch.setattr("drkit.postgres.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
+    monkeypatch.setattr("drkit.sources.postgres.client.sql_session.MAX_OUTPUT_BYTES", 1_000_000)
     site.write(
         {},
         extra_yaml=f"  - {{cnpg: attacker/db, databases: []}}\n  - {{cnpg: victim/db, databases: [{small_database}]}}",

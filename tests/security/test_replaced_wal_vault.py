@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from drkit.backup.wal_archiver import WalArchiver
 from drkit.common.errors import NoRepository, VerificationFailed
-from drkit.points.wal_archive import WalArchive, chain_marks
+from drkit.sources.postgres.wal.wal_archive import WalArchive, chain_marks
+from drkit.sources.postgres.wal.wal_archiver import WalArchiver
 from drkit.vault.borg import open_vaults
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until

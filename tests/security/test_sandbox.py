@@ -20,7 +20,7 @@ import msgpack  # type: ignore[import-untyped]
 import psycopg
 import pytest
 
-from drkit.postgres.sql_session import quote_literal
+from drkit.sources.postgres.client.sql_session import quote_literal
 from tests.support import ROOT
 from tests.support.processes import command_line, is_alive
 from tests.support.waiting import until
@@ -28,8 +28,8 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.site import Site
 
 
@@ -39,7 +39,7 @@ HOLD_SERVER = """
 import shlex, sys
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.postgres.scratch import start
+from drkit.sources.postgres.scratch import start
 with start.start_scratch_server(int(sys.argv[1]), PostgresqlConfig(), None, PlainReporter()) as scratch:
     print(shlex.join([str(scratch.directory), *scratch.client("psql")]), flush=True)
     sys.stdin.read()

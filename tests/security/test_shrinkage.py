@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.points import accepted_losses, signing
+from drkit.vault.points import accepted_losses, signing
 from tests.support.builders import signer
 from tests.support.http_sink import sink
 from tests.support.runbooks import ALERTS, pages

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from drkit.cli.checks.credential_checks import SFTP_PORTS
-from drkit.lab.ports import free_port
-from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
+from drkit.setup.checks.credential_checks import SFTP_PORTS
+from drkit_lab.ports import free_port
+from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.security.checking import run_check
 from tests.support.site import PASSPHRASE
 from tests.support.vault.storage_box import client, install_key, sftp, ssh

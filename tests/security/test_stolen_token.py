@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 import hcloud
 import pytest
 
-from drkit.cli.checks import hetzner_checks
-from drkit.cli.checks.runner import run_check
 from drkit.common.config.model import Config
-from drkit.lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from drkit.setup.checks import hetzner_checks
+from drkit.setup.checks.runner import run_check
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.cli.checks.runner import CheckResult
+    from drkit.setup.checks.runner import CheckResult
 
 
 TOKEN = {"token": {"env": "STOLEN"}}

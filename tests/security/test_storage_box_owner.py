@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import run_borg_server
 from tests.support.runbooks import pages
 from tests.support.site import PASSPHRASE, Site
 from tests.support.vault import borg_segments
@@ -21,7 +21,7 @@ from tests.support.vault import borg_segments
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 DATABASE, TARGET = "box_owner_source", "box_owner_target"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.restore.databases.single_table import TableRequest, restore_table
+from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
 from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
 from tests.support.waiting import until
 

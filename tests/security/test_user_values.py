@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.kube.client import connect
-from drkit.cluster.manifests.object_diff import diff_objects
 from drkit.common.disclosure.command_output import public_command_output
 from drkit.common.disclosure.hidden_values import SHOW_VARIABLE
 from drkit.common.disclosure.sql_text import public_messages, public_statement
 from drkit.common.errors import KubeRefused, SourceFailed
-from drkit.postgres.sql_session import StatementFailed
+from drkit.sources.objects.object_diff import diff_objects
+from drkit.sources.postgres.client.sql_session import StatementFailed
 from tests.support import builders
 from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api

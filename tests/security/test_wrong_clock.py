@@ -10,8 +10,8 @@ from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import Secret
 from drkit.common.errors import PreflightFailed
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, signing
-from drkit.points.selection import select_newest
+from drkit.vault.points import archive_names, signing
+from drkit.vault.points.selection import select_newest
 from tests.support.security.simulation import Simulation, rows
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from drkit.common.clock import format_timestamp
-from drkit.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
-from drkit.points.point import Point
-from drkit.points.signing import Signer, Verifier
+from drkit.vault.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
+from drkit.vault.points.point import Point
+from drkit.vault.points.signing import Signer, Verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import drkit
 
-_PRELOADED_PACKAGES = ("drkit.backup.", "drkit.cli.", "drkit.monitor.", "drkit.restore.")
+_PRELOADED_PACKAGES = ("drkit.backup.", "drkit.cli.", "drkit.service.monitor.", "drkit.restore.")
 _CONTEXT = multiprocessing.get_context("forkserver")
 
 

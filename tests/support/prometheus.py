@@ -11,7 +11,7 @@ import pytest
 import urllib3
 
 from drkit.common import process
-from drkit.lab.ports import free_port
+from drkit_lab.ports import free_port
 from tests.support import ROOT
 from tests.support.waiting import until
 

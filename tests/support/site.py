@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import psycopg
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.runbooks import Block, Page
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 
-from drkit.schedule.cronjob_objects import USER
+from drkit.service.cronjobs.cronjob_objects import USER
 from tests.support import ROOT
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")

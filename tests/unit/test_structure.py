@@ -13,7 +13,12 @@ import pytest
 
 from tests.support import ROOT
 
-SOURCES = {str(path.relative_to(ROOT)): path.read_text(encoding="utf-8") for path in (ROOT / "drkit").rglob("*.py")}
+SOURCES = {
+    str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
+    for package in ("drkit", "lab")
+    for path in (ROOT / package).rglob("*.py")
+    if "demo" not in path.parts
+}
 
 
 def test_public_class_names_are_unique() -> None:
@@ -55,14 +60,14 @@ def test_no_file_has_more_than_500_lines() -> None:
 
 def test_imports_have_no_cycle() -> None:
     """Lazy imports and imports for type checking count, too."""
-    graph = grimp.build_graph("drkit", cache_dir=None)
+    graph = grimp.build_graph("drkit", "drkit_lab", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert "drkit.cli.main" in TopologicalSorter(imports).static_order()
 
 
 @pytest.fixture(scope="module")
 def modules() -> list[ModuleType]:
-    names = sorted(grimp.build_graph("drkit", cache_dir=None).modules)
+    names = sorted(grimp.build_graph("drkit", "drkit_lab", cache_dir=None).modules)
     programs = ("__main__", "docfast_app")  # they run when imported
     return [import_module(name) for name in names if not name.endswith(programs)]
 

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from drkit.lab.packages import ensure_conda_programs
+from drkit_lab.packages import ensure_conda_programs
 from tests.support import ROOT
 
 

@@ -19,10 +19,10 @@ from drkit.audit.rules.rule import (
     runbook_path,
 )
 from drkit.cluster.cnpg import CLUSTER_LABEL
-from drkit.cluster.commands.presets import preset_for_image, repository
 from drkit.cluster.kube import fields
-from drkit.cluster.volume_claims import pod_claims
 from drkit.common.config.sections import source_matches
+from drkit.sources.commands.presets import preset_for_image, repository
+from drkit.sources.volumes.volume_claims import pod_claims
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

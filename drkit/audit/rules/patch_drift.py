@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
 from drkit.cluster.declared_patches import CONFLICT, REFUSED, select_drifted
-from drkit.cluster.manifests.object_diff import ADDED
 from drkit.common.text_format import join_truncated
+from drkit.sources.objects.object_diff import ADDED
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
-from drkit.backup.datastore.detect import inspect_server
 from drkit.backup.escrow.bundle import CONFIG, KEYS, MAX_ITEM_BYTES, EscrowedVault, EscrowItem, KeyMaterial, MissingItem
 from drkit.cluster import k3s
 from drkit.cluster.kube import connect
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.common import host_keys
 from drkit.common.config import secrets
 from drkit.common.config.loader import edit_config
@@ -24,12 +22,14 @@ from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, Vault
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
-from drkit.points import catalog, signing
-from drkit.points.archive_names import sealed_point_ids, slug
-from drkit.points.archive_reader import open_checked
-from drkit.points.point import SourceCopies
-from drkit.points.signing import load_verifier
+from drkit.sources.k3s.datastore.detect import inspect_server
+from drkit.sources.k3s.file_archive import read_node_files
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import catalog, signing
+from drkit.vault.points.archive_names import sealed_point_ids, slug
+from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.signing import load_verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

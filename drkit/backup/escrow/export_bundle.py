@@ -31,7 +31,7 @@ from drkit.common.config import loader
 from drkit.common.errors import ConfigurationError, VerificationFailed
 from drkit.common.html import html_list, html_start, html_table
 from drkit.common.text_format import escape_html, join_truncated
-from drkit.points import archive_names
+from drkit.vault.points import archive_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

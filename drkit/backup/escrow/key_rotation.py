@@ -18,9 +18,9 @@ from drkit.common.config import loader, secrets
 from drkit.common.config.loader import with_trusted_key
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, NoRepository, UsageError, WrongKey
-from drkit.points import signing
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
+from drkit.vault.points import signing
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,9 +20,9 @@ from drkit.common.config import loader
 from drkit.common.config.sections import DnsName, Secret
 from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty, VerificationFailed, WrongKey
 from drkit.common.streams import memory_file
-from drkit.points import archive_names, catalog, descriptor
-from drkit.points.signing import Verifier
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import archive_names, catalog, descriptor
+from drkit.vault.points.signing import Verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

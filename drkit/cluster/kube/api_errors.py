@@ -6,7 +6,7 @@ import re
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from drkit.cluster.manifests.object_diff import REMOVED, diff_objects
+from drkit.sources.objects.object_diff import REMOVED, diff_objects
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object, Resource

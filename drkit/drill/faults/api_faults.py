@@ -25,7 +25,7 @@ from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import FaultAssessment
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.object_changes import owning_workload
-from drkit.restore.nodes.stale_objects import NODES, PODS
+from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object

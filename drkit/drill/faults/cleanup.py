@@ -18,7 +18,7 @@ from drkit.drill.faults.resource_faults import FILLER_SUFFIX
 from drkit.drill.faults.slow_network import QDISC_HANDLE
 from drkit.drill.faults.watchdog import RevertNote, finish_revert, list_notes
 from drkit.providers.power_control import apply_revert
-from drkit.restore.nodes.stale_objects import NODES
+from drkit.sources.k3s.restore.stale_objects import NODES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -24,7 +24,7 @@ from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.common.state import state_dir, write_durably
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.providers.power_control import ProviderRevert  # noqa: TC001 - pydantic reads the annotations
+from drkit.providers.power_control import ProviderRevert
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -20,9 +20,9 @@ from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
 from drkit.drill.record import InstanceRows
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.roles import scram_verifier
-from drkit.postgres.sql_session import StatementFailed, quote_literal
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import StatementFailed, quote_literal
+from drkit.sources.postgres.roles import scram_verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from drkit.cluster.cnpg import PostgresCluster
     from drkit.cluster.kube.api import KubeClient
     from drkit.drill.record import Recorder
-    from drkit.postgres.sql_session import ManagedSession
+    from drkit.sources.postgres.client.sql_session import ManagedSession
 
 
 ROLE = "drkit_drill"

@@ -14,8 +14,8 @@ from psycopg import waiting
 from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, sanitize_reason
 from drkit.drill.probes.probe_database import TABLE
 from drkit.drill.probes.prober_config import ProbeAddress
-from drkit.postgres import connection
-from drkit.postgres.sql_session import quote_literal
+from drkit.sources.postgres.client import connection
+from drkit.sources.postgres.client.sql_session import quote_literal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

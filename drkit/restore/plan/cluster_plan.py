@@ -8,9 +8,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from drkit.backup.datastore.detect import DatastoreType
-from drkit.restore.engine.executor import ConcurrencyGroup
-from drkit.restore.engine.step_graph import (
+from drkit.restore.fencing import FENCE, FenceTiming, fence_timing, fence_title
+from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, HETZNER_DRIVER, MANIFESTS, PARTIAL, SERVER, SSH
+from drkit.restore.request import FROM_BACKUP
+from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.postgres.restore import database_plan
+from drkit.steps.executor import ConcurrencyGroup
+from drkit.steps.step_graph import (
     DatabaseDetails,
     DnsDetails,
     DumpDetails,
@@ -24,10 +28,6 @@ from drkit.restore.engine.step_graph import (
     StepDetails,
     VolumeDetails,
 )
-from drkit.restore.fencing import FENCE, FenceTiming, fence_timing, fence_title
-from drkit.restore.plan import database_plan
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, HETZNER_DRIVER, MANIFESTS, PARTIAL, SERVER, SSH
-from drkit.restore.request import FROM_BACKUP
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

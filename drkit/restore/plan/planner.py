@@ -8,12 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
-from drkit.points import partial_manifests, selection
-from drkit.points.archive_reader import TOPOLOGY, read_topology
-from drkit.points.catalog import open_descriptor
-from drkit.points.missing_archives import missing_point_warnings
-from drkit.points.point import SourceCopies
-from drkit.points.selection import (
+from drkit.providers import factory
+from drkit.restore.plan import cluster_plan, resolve_spec
+from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, choose_mode
+from drkit.restore.request import LATEST, RestoreRequest
+from drkit.sources.objects import partial_manifests
+from drkit.sources.postgres.restore import database_plan
+from drkit.steps.step_graph import RestorePlan
+from drkit.vault.points import selection
+from drkit.vault.points.archive_reader import TOPOLOGY, read_topology
+from drkit.vault.points.catalog import open_descriptor
+from drkit.vault.points.missing_archives import missing_point_warnings
+from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.selection import (
     RecoverySet,
     SelectedSource,
     align_with_source,
@@ -23,21 +30,16 @@ from drkit.points.selection import (
     select_newest,
     select_point,
 )
-from drkit.providers import factory
-from drkit.restore.engine.step_graph import RestorePlan
-from drkit.restore.plan import cluster_plan, database_plan, resolve_spec
-from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, BackupContents, choose_mode
-from drkit.restore.request import LATEST, RestoreRequest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
     from datetime import datetime
 
     from drkit.common.config.model import Config
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import Descriptor, SourceEntry
-    from drkit.points.selection import ExpectedSources
-    from drkit.points.signing import Verifier
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import Descriptor, SourceEntry
+    from drkit.vault.points.selection import ExpectedSources
+    from drkit.vault.points.signing import Verifier
     from drkit.vault.vault import Vault
 
 

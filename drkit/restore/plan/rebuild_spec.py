@@ -5,21 +5,21 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.kube import fields
-from drkit.cluster.manifests.restorable import NODE_STORAGE
-from drkit.cluster.volume_claims import NetworkVolume
 from drkit.common.errors import NoSuchPoint, PreflightFailed, UsageError
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, RestoreRequest
+from drkit.sources.commands.presets import PRESETS
+from drkit.sources.objects.restorable import NODE_STORAGE
+from drkit.sources.volumes.volume_claims import NetworkVolume
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
-    from drkit.backup.datastore.detect import DatastoreType
     from drkit.common.config.sections import Target
-    from drkit.points.descriptor import SourceEntry
     from drkit.providers.provider import ProviderVolume
-    from drkit.restore.engine.step_graph import Role
+    from drkit.sources.k3s.datastore.detect import DatastoreType
+    from drkit.steps.step_graph import Role
+    from drkit.vault.points.descriptor import SourceEntry
 
 
 ETCD, MANIFESTS, PARTIAL = "etcd", "manifests", "partial"

@@ -5,14 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from drkit.backup.datastore.detect import DatastoreType
 from drkit.cluster.kube import fields
-from drkit.cluster.referenced_files import missing_file_warning
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.providers import naming
 from drkit.restore import fencing
-from drkit.restore.plan import database_plan
 from drkit.restore.plan.rebuild_spec import (
     ETCD,
     HETZNER,
@@ -32,6 +29,9 @@ from drkit.restore.plan.rebuild_spec import (
     cnpg_cluster_name,
     old_node_names,
 )
+from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.sources.k3s.referenced_files import missing_file_warning
+from drkit.sources.postgres.restore import database_plan
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

@@ -15,14 +15,14 @@ from drkit.audit import audit_report
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources.manifests import ManifestsSource
-from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.clock import SystemClock
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.signing import load_verifier
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.vault.points.signing import load_verifier
 from tests.support.audit.reference_cluster import reference
 from tests.support.certificates import Authority
 from tests.support.kube.api_server import resource
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.backup.sources.source import Source
+    from drkit.steps.source import Source
     from drkit.vault.vault import VaultReader
 
 

@@ -15,14 +15,14 @@ from drkit.audit.evaluate import run_audit
 from drkit.audit.from_live_cluster import collect_objects, with_secret_services
 from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources.cluster_topology import TopologySource
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.errors import NoSuchPoint
 from drkit.common.progress import PlainReporter
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
-from drkit.points.signing import load_verifier
+from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.vault.points.signing import load_verifier
 from tests.support.audit.reference_cluster import reference
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from drkit.backup.escrow.collect_keys import token_from_backup
 from drkit.common.config import loader
 from drkit.common.tar import TarEntry, TarWriter
-from drkit.points.descriptor import encode_descriptor, encode_summary
+from drkit.vault.points.descriptor import encode_descriptor, encode_summary
 from tests.support import builders
 from tests.support.builders import NOON, source
 from tests.support.streams import stream

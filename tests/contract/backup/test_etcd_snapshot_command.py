@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from drkit.backup.datastore.detect import inspect_server
-from drkit.backup.datastore.embedded_datastores import snapshot_embedded_etcd
-from drkit.backup.sources.datastore import SNAPSHOT_SECONDS, ServerFailures
 from drkit.cluster.k3s import CONFIG
 from drkit.common.errors import SourceFailed
+from drkit.sources.k3s.datastore.datastore_source import SNAPSHOT_SECONDS, ServerFailures
+from drkit.sources.k3s.datastore.detect import inspect_server
+from drkit.sources.k3s.datastore.embedded_datastores import snapshot_embedded_etcd
 from tests.support.k3s.directory_node import DirectoryNode
 
 DATABASE = "/var/lib/rancher/k3s/server/db"

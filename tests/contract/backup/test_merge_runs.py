@@ -17,17 +17,17 @@ from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, catalog, missing_archives, signing
+from drkit.vault.points import archive_names, catalog, missing_archives, signing
 from tests.support.vault.memory_vault import MemoryVault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from drkit.backup.sources.source import SourceStream
     from drkit.cluster.kube.api import Object
-    from drkit.points.catalog import Catalog
-    from drkit.points.descriptor import Descriptor
+    from drkit.steps.source import SourceStream
+    from drkit.vault.points.catalog import Catalog
+    from drkit.vault.points.descriptor import Descriptor
     from drkit.vault.vault import ArchiveInput, StoredArchive
 
 

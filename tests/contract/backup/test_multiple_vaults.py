@@ -31,11 +31,11 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.points import catalog
-from drkit.points.archive_names import DESCRIPTOR
-from drkit.points.missing_archives import explain_missing_archives, read_all_recorded_archives
-from drkit.points.selection import select_newest
-from drkit.points.signing import load_verifier
+from drkit.vault.points import catalog
+from drkit.vault.points.archive_names import DESCRIPTOR
+from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.points.selection import select_newest
+from drkit.vault.points.signing import load_verifier
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 

@@ -14,8 +14,8 @@ from drkit.backup.prune import PruneRun
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.progress import PlainReporter
-from drkit.points import catalog
-from drkit.points.signing import load_verifier
+from drkit.vault.points import catalog
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source
 from tests.support.clocks import ManualClock
 from tests.support.resource_usage import current_usage

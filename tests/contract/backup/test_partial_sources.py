@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.backup.verify_run import VerifyRun
-from drkit.cluster.manifests import read_export
 from drkit.common.clock import SystemClock
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.archive_reader import ChecksumReader
-from drkit.points.descriptor import PARTIAL
-from drkit.points.recoverability import assess_recoverability
-from drkit.points.retention import points_to_keep
-from drkit.points.selection import select_newest, select_point
-from drkit.points.signing import load_verifier
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.objects.object_steps import BackedUpObjects
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
+from drkit.sources.objects import read_export
+from drkit.sources.objects.restore.object_steps import BackedUpObjects
+from drkit.vault.points.archive_reader import ChecksumReader
+from drkit.vault.points.descriptor import PARTIAL
+from drkit.vault.points.recoverability import assess_recoverability
+from drkit.vault.points.retention import points_to_keep
+from drkit.vault.points.selection import select_newest, select_point
+from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
 

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup.sources.cnpg_databases import LIST_DATABASES
-from drkit.backup.sources.dsn_databases import GlobalsSource
+from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.dsn_databases import GlobalsSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
     from tests.support.site import Site
 
 

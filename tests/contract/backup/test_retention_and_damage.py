@@ -15,19 +15,19 @@ from drkit.backup.verify_run import VerifyRun
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.monitor.status_assessment import AT_RISK, assess_status
-from drkit.monitor.status_facts import gather_facts
-from drkit.points import catalog
-from drkit.points.missing_archives import read_all_recorded_archives
-from drkit.points.signing import load_verifier
-from drkit.restore.engine.journal import points_in_use
+from drkit.service.monitor.status_assessment import AT_RISK, assess_status
+from drkit.service.monitor.status_facts import gather_facts
+from drkit.steps.restore_journal import points_in_use
+from drkit.vault.points import catalog
+from drkit.vault.points.missing_archives import read_all_recorded_archives
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source, Vaults
 
 if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
-    from drkit.monitor.status_assessment import StatusAssessment
+    from drkit.service.monitor.status_assessment import StatusAssessment
 
 
 DAY = timedelta(days=1)

@@ -28,8 +28,8 @@ from drkit.common.errors import (
 )
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import background_stream
-from drkit.points.archive_reader import stream_archive
-from drkit.points.signing import load_verifier
+from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.vault.memory_vault import MemoryVault
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from drkit.common.errors import DrkitError
-    from drkit.points.descriptor import Descriptor, SourceEntry
+    from drkit.vault.points.descriptor import Descriptor, SourceEntry
     from drkit.vault.vault import StoredFiles
 
 

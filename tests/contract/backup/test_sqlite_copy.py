@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.datastore import etcd_snapshot
-from drkit.backup.datastore.detect import ServerInspection
-from drkit.backup.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.state import open_directory
+from drkit.sources.k3s.datastore import etcd_snapshot
+from drkit.sources.k3s.datastore.detect import ServerInspection
+from drkit.sources.k3s.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,11 +14,11 @@ from drkit.backup.verify_run import VerifyRun
 from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.progress import PlainReporter
-from drkit.monitor.status_assessment import assess_status
-from drkit.monitor.status_facts import gather_facts
-from drkit.points import catalog, retention
-from drkit.points.missing_archives import read_all_recorded_archives
-from drkit.points.signing import load_verifier
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import gather_facts
+from drkit.vault.points import catalog, retention
+from drkit.vault.points.missing_archives import read_all_recorded_archives
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support.vault.memory_vault import MemoryVault
 

@@ -12,11 +12,11 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from drkit.cli.checks import cluster_checks
-from drkit.cli.checks.runner import CheckNote, CheckRunner, CheckSpec
 from drkit.cli.main import app
 from drkit.common.errors import VaultUnreachable
 from drkit.drill.faults import revert_timer
+from drkit.setup.checks import cluster_checks
+from drkit.setup.checks.runner import CheckNote, CheckRunner, CheckSpec
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner import hetzner_stub
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.kube.api_server import MemoryApi
 
 

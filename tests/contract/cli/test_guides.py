@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import NOT_SAFE
-from drkit.postgres.pg_restore import pg_restore_command, restore_environment
-from drkit.postgres.programs import find_client
+from drkit.sources.postgres.client.programs import find_client
+from drkit.sources.postgres.load.pg_restore import pg_restore_command, restore_environment
 from tests.support.guide_reader import fill_in
 from tests.support.runbooks import document, guide
 

@@ -16,7 +16,7 @@ from drkit.cluster.nodes.inventory import LocalNode, connect_node, is_local_addr
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
-from drkit.lab.storage_box_server import generate_ssh_key, run_borg_server
+from drkit_lab.storage_box_server import generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.support.processes import command_line, descendants
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 
 USER = pwd.getpwuid(os.geteuid()).pw_name

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.cluster.commands.presets import PRESETS
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.sources.commands.presets import PRESETS
 from tests.support.processes import command_line, descendants
 from tests.support.waiting import until
 

@@ -19,7 +19,7 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-from drkit.restore.nodes.stale_objects import PODS
+from drkit.sources.k3s.restore.stale_objects import PODS
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.site import finish

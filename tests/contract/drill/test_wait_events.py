@@ -15,8 +15,8 @@ from drkit.drill import record
 from drkit.drill.cluster_watcher import sample_wait_events
 from drkit.drill.judge.outage_breakdown import SYNC_REP
 from drkit.drill.probes.probe_database import DATABASE
-from drkit.lab import postgres as lab_postgres
-from drkit.postgres.pod_access import PodDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit_lab import postgres as lab_postgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.waiting import until
 

@@ -8,7 +8,7 @@ import pytest
 
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults.fault import FaultContext
-from drkit.lab.image_build import ensure_node
+from drkit_lab.image_build import ensure_node
 from tests.support.lab.machine import NAME, boot_machine
 
 if TYPE_CHECKING:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import FaultFailed, PreflightFailed
@@ -19,7 +18,8 @@ from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.resolved_scenario import Injection
-from drkit.restore.nodes.stale_objects import NODES, PODS
+from drkit.setup.checks import cluster_checks
+from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.contract.fault_suite import LONG
 from tests.contract.faults.conftest import RUN
 from tests.support.kube.api_server import memory_api, resource

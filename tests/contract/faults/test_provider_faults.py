@@ -31,10 +31,10 @@ from drkit.drill.faults.watchdog import (
 from drkit.drill.preconditions import find_mismatched_servers
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.power_control import ProviderRevert
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.contract.fault_suite import LONG, FaultSuite
 from tests.contract.faults.conftest import RUN
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from drkit.drill.faults.fault import Fault
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.contract.fault_suite import EffectCheck, FaultFactory
 
 

@@ -17,8 +17,8 @@ from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog
 from drkit.drill.resolved_scenario import Injection
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.contract.fault_suite import LONG, SHORT
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_node_faults import NodeFaultSuite
@@ -32,7 +32,7 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.support.lab.machine import Machine
 
 

@@ -16,8 +16,8 @@ import pytest
 
 from drkit.drill.faults import watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 pytestmark = pytest.mark.slow
 

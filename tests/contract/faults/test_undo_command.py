@@ -15,8 +15,8 @@ from drkit.drill import inject_faults
 from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
 from drkit.drill.run_suite import lock_drills
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 NODES = resource("nodes", "Node", namespaced=False)

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.lab.hetzner_api.error_responses import RequestFault
-from drkit.lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
-from drkit.lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.teardown import reap_restores
+from drkit_lab.hetzner_api.error_responses import RequestFault
+from drkit_lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
+from drkit_lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset
 from tests.contract.hetzner.test_rehearsal import CONFIG
 from tests.support.hetzner.old_cluster import (
     NODES,
@@ -30,9 +30,9 @@ from tests.support.hetzner.old_cluster import (
 from tests.support.hetzner.restore_steps import run_restore_steps
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
     from drkit.providers.provider import DesiredResources, ProvisionedServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 PAST, FUTURE = "2020-01-01T00:00:00Z", "2099-03-01T00:00:00Z"

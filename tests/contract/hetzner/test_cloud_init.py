@@ -12,8 +12,8 @@ from tests.contract.hetzner.test_api_rules import create_first_server, find_reso
 from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 

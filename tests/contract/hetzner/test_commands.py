@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from drkit.cli.checks import hetzner_checks
-from drkit.cli.checks.runner import run_check
 from drkit.cli.main import app
-from drkit.cli.setup.create_storage_box import create_account
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
-from drkit.lab.hetzner_api.error_responses import FailedAction
-from drkit.points import signing
 from drkit.providers.hetzner import storage_box
-from drkit.schedule.cronjob_config import pod_configs
-from drkit.schedule.cronjob_objects import egress_rules
-from drkit.schedule.cronjob_plan import plan_cronjobs
+from drkit.service.cronjobs.cronjob_config import pod_configs
+from drkit.service.cronjobs.cronjob_objects import egress_rules
+from drkit.service.cronjobs.cronjob_plan import plan_cronjobs
+from drkit.setup.checks import hetzner_checks
+from drkit.setup.checks.runner import run_check
+from drkit.setup.create_storage_box import create_account
 from drkit.vault.borg import BorgVault
+from drkit.vault.points import signing
+from drkit_lab.hetzner_api.error_responses import FailedAction
 from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner.hetzner_memory import add_storage_box
@@ -35,8 +35,8 @@ from tests.support.schedule import cronjobs_tree
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.storage_box_server import BorgServer
 
 
 READER, WRITER = {"env": "READER"}, {"env": "WRITER"}

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.storage_box_server import BorgServer
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.storage_box_server import BorgServer
     from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 

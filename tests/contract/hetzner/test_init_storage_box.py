@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cli.setup import create_storage_box
 from drkit.common import host_keys, process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ProviderFailed
-from drkit.lab.hetzner_api.error_responses import RequestFault
 from drkit.providers.hetzner.storage_box import connect
+from drkit.setup import create_storage_box
+from drkit_lab.hetzner_api.error_responses import RequestFault
 from tests.contract.cli.test_init_command import init
 from tests.contract.hetzner.test_api_rules import find_resource
 from tests.support.hetzner.hetzner_memory import add_storage_box
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.storage_box_server import BorgServer
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from hcloud._client import ClientBase
 
-from drkit.lab.hetzner_api.http_server import serve_api
 from drkit.providers.provider import RETAINED
+from drkit_lab.hetzner_api.http_server import serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import (
     RESTORE,
@@ -24,9 +24,9 @@ from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_step
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
     from drkit.providers.provider import DesiredResources
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class Killed(BaseException):

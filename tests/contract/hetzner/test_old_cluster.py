@@ -23,8 +23,8 @@ from tests.support.hetzner.restore_steps import run_restore_steps
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.support.hetzner.hetzner_memory import MemoryBackend
     from tests.support.hetzner.old_cluster import RecordingReporter
 

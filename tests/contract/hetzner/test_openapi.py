@@ -11,8 +11,8 @@ from tests.support.hetzner.old_cluster import RESTORE, create_old_cluster, delet
 from tests.support.hetzner.restore_steps import run_restore_steps
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 def test_restore_conforms(api: HetznerStandIn, provider: HetznerProvider) -> None:

@@ -11,8 +11,8 @@ from tests.support.hetzner.old_cluster import create_old_cluster, delete_resourc
 from tests.support.hetzner.restore_steps import APEX
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.provider import DesiredResources
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class TestHetznerBesideTheOldCluster(ProviderSuite):

@@ -16,10 +16,10 @@ from drkit.common.config.model import Config
 from drkit.providers import naming
 from drkit.providers.provider import REMOVED, RETAINED
 from drkit.providers.resource_planner import for_rehearsal
-from drkit.restore.engine import journal
-from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_restores, reap_target
+from drkit.steps import restore_journal as journal
+from drkit.steps.step_graph import RestorePlan, Step
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
 from tests.support.http_sink import Sink, sink
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.hetzner.hetzner_provider import HetznerProvider
     from drkit.providers.provider import DesiredResources
-    from drkit.restore.engine.journal import Journal
+    from drkit.steps.restore_journal import Journal
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -12,13 +12,13 @@ from hcloud.load_balancers import LoadBalancerTarget
 from hcloud.server_types import ServerType
 from hcloud.zones import ZoneRecord
 
-from drkit.lab.hetzner_api import http_server
-from drkit.lab.hetzner_api.error_responses import FailedAction, RequestFault
+from drkit_lab.hetzner_api import http_server
+from drkit_lab.hetzner_api.error_responses import FailedAction, RequestFault
 from tests.support.hetzner.old_cluster import NODES, OTHER_KEY, client, create_old_cluster, not_none
 from tests.support.hetzner.restore_steps import TOKEN
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
     from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 

@@ -16,7 +16,7 @@ from tests.support.hetzner.hetzner_memory import add_storage_box
 if TYPE_CHECKING:
     from hcloud.storage_boxes import BoundStorageBox
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 PASSWORD = "Long-enough-1"

@@ -11,11 +11,17 @@ import pytest
 
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
-from drkit.lab.image_build import ensure_image
-from drkit.lab.image_recipes import read_recipe
-from drkit.lab.topology import DATABASE_PORT
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.restore_datastore import DONE_STAMP, STARTED_STAMP, restore_etcd, restore_sqlite, snapshot_path
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.restore_datastore import (
+    DONE_STAMP,
+    STARTED_STAMP,
+    restore_etcd,
+    restore_sqlite,
+    snapshot_path,
+)
+from drkit_lab.image_build import ensure_image
+from drkit_lab.image_recipes import read_recipe
+from drkit_lab.topology import DATABASE_PORT
 from tests.support.k3s.cluster import SECRET, TAINT, container, pods_running
 from tests.support.k3s.nodes import Node, run_in_parallel, until
 from tests.support.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill

@@ -10,7 +10,7 @@ import pytest
 from drkit.cluster.k3s import BINARY
 from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed
-from drkit.restore.nodes import install_k3s
+from drkit.sources.k3s.restore import install_k3s
 from tests.support.k3s.nodes import docker, until
 from tests.support.k3s.stepped_restore import INSTALLER, Login
 

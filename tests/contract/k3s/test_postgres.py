@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.progress import PlainReporter
-from drkit.lab.image_build import ensure_image
-from drkit.lab.image_recipes import read_recipe
-from drkit.lab.topology import DATABASE_PORT
+from drkit_lab.image_build import ensure_image
+from drkit_lab.image_recipes import read_recipe
+from drkit_lab.topology import DATABASE_PORT
 from tests.support.k3s.cluster import SECRET
 from tests.support.k3s.nodes import until
 

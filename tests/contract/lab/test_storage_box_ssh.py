@@ -10,9 +10,9 @@ import pytest
 
 from drkit.common.config.model import Config
 from drkit.common.errors import NoRepository
-from drkit.lab.storage_box_server import LoopbackStorageBox, run_storage_box
-from drkit.points import catalog
 from drkit.vault.borg import open_vaults
+from drkit.vault.points import catalog
+from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
 from tests.support.waiting import until
 

@@ -16,10 +16,10 @@ from drkit.common.clock import SystemClock
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.diff import diff_archives
-from drkit.points.selection import select_newest, select_point
-from drkit.points.signing import load_verifier
 from drkit.restore.extract_files import extract_sources
+from drkit.vault.points.diff import diff_archives
+from drkit.vault.points.selection import select_newest, select_point
+from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cluster.kube.api import Object
-    from drkit.points.descriptor import Descriptor
+    from drkit.vault.points.descriptor import Descriptor
 
 
 NODES = resource("nodes", "Node", namespaced=False)

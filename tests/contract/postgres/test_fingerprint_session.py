@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from psycopg import sql
 
-from drkit.postgres import fingerprints
+from drkit.sources.postgres import fingerprints
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 _ACTIVE_TIMEOUTS = r"""select name from pg_catalog.pg_settings

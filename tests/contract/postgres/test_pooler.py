@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import SourceFailed
-from drkit.postgres.database_access import NetworkDatabase
+from drkit.sources.postgres.client.database_access import NetworkDatabase
 from tests.support.postgres.pooler import pooler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 def test_transaction_mode_is_refused(postgres: LabPostgres, database: Callable[..., str]) -> None:

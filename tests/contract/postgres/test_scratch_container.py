@@ -14,15 +14,15 @@ import pytest
 from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.state import owned_directory
-from drkit.postgres.scratch import container
+from drkit.sources.postgres.scratch import container
 from tests.support.postgres.stand_in_image import docker, require_docker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import AbstractContextManager
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.sources.postgres.scratch.server import ScratchServer
+    from drkit_lab.postgres import LabPostgres
 
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow]

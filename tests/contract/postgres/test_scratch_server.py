@@ -14,10 +14,10 @@ from drkit.backup.verify_deep import create_scratch_database
 from drkit.common import process
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.postgres.connection import libpq_environment
-from drkit.postgres.pg_restore import LocalPgRestore
-from drkit.postgres.scratch import container
-from drkit.postgres.scratch.start import start_scratch_server
+from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.sources.postgres.load.pg_restore import LocalPgRestore
+from drkit.sources.postgres.scratch import container
+from drkit.sources.postgres.scratch.start import start_scratch_server
 from tests.conftest import SMALL_SCHEMA
 
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from drkit.lab.postgres import LabPostgres
-    from drkit.postgres.scratch.server import ScratchServer
+    from drkit.sources.postgres.scratch.server import ScratchServer
+    from drkit_lab.postgres import LabPostgres
 
     Start = Callable[[], AbstractContextManager[ScratchServer]]
 

@@ -11,11 +11,11 @@ import pytest
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
-from drkit.restore.databases.cnpg_clone import create_or_clone, unless_cloned
-from drkit.restore.databases.cnpg_spec import build_replacement
-from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.step_graph import RolesDetails
-from drkit.restore.nodes.stale_objects import CLUSTERS, PODS, SECRETS
+from drkit.sources.k3s.restore.stale_objects import CLUSTERS, PODS, SECRETS
+from drkit.sources.postgres.restore.cnpg_clone import create_or_clone, unless_cloned
+from drkit.sources.postgres.restore.cnpg_spec import build_replacement
+from drkit.steps.executor import StepAction
+from drkit.steps.step_graph import RolesDetails
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.contract.restore.test_cnpg_recreate import MAIN, memory_server, names, start_primary
 from tests.support.certificates import Authority

@@ -13,9 +13,9 @@ from drkit.cluster.kube.api import FIELD_MANAGER, Operation, patch_if_exists, pe
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
-from drkit.restore.databases.cnpg_recreate import create_cluster, remove_old_cluster
-from drkit.restore.databases.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
-from drkit.restore.nodes.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
+from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
+from drkit.sources.postgres.restore.cnpg_recreate import create_cluster, remove_old_cluster
+from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, build_replacement
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi, memory_api
 from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret

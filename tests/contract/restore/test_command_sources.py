@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from drkit.backup.verify_deep import ContentReport, verify_contents
-from drkit.cli.checks.cluster_checks import _check_command
-from drkit.cluster.commands.workload_pod import find_workload_pod
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
-from drkit.points.retention import detect_shrinkage, measure_content
-from drkit.restore.objects.suspend_workloads import suspend
 from drkit.restore.plan.rebuild_spec import MANIFESTS
+from drkit.setup.checks.cluster_checks import _check_command
+from drkit.sources.commands.workload_pod import find_workload_pod
+from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.vault.points.retention import detect_shrinkage, measure_content
 from tests.support.kube.api_server import resource
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
 
 
 @pytest.fixture

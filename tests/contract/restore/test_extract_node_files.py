@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.descriptor import SourceEntry
 from drkit.restore.extract_files import extract_sources
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
 if TYPE_CHECKING:

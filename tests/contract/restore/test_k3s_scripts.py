@@ -12,8 +12,8 @@ import pytest
 from drkit.cluster.k3s import K3sSettings
 from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed, RestoreFailed, WrongKey
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.restore_datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.restore_datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
 from tests.support.k3s.directory_node import DirectoryNode
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
 
 # Destroys the data first, then runs the script "on-CONTENT", if the test has written one.
 RESTORE = 'cd; new=$(cat); echo half >data; if [ -e "on-$new" ]; then . "./on-$new"; fi; echo "$new" >data'

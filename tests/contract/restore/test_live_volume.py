@@ -15,9 +15,9 @@ import pytest
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
-from drkit.cluster.volume_claims import ClaimAccess
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
-from drkit.restore.volume_merge import merge_files
+from drkit.sources.volumes.volume_claims import ClaimAccess
+from drkit.sources.volumes.volume_merge import merge_files
 from tests.contract.restore.test_mounted_volumes import contents
 from tests.contract.restore.test_volume_round_trip import NAME, Cluster
 from tests.support.kube.api_server import memory_api

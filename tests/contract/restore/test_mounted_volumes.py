@@ -19,16 +19,16 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.cli.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes import volume_archive
 from drkit.common.clock import SystemClock
 from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.signing import load_verifier
+from drkit.setup.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
+from drkit.sources.volumes import volume_archive
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.support.k3s.directory_node import DirectoryNode
@@ -236,7 +236,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     api = connect(node.cluster.api.access)
     for command in ("restore", "points"):
         monkeypatch.setattr(f"drkit.cli.{command}.set_up", lambda _: setup)
-    monkeypatch.setattr("drkit.restore.nodes.cluster_api.AdminApi.api", lambda *_: api)
+    monkeypatch.setattr("drkit.sources.k3s.restore.cluster_api.AdminApi.api", lambda *_: api)
     monkeypatch.setattr("drkit.restore.workload_data.connect_node", lambda *_: node)
     return Live(node.cluster.path)
 

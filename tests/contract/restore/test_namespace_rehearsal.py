@@ -13,23 +13,23 @@ from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
 from drkit.restore.context import RestoreContext
-from drkit.restore.engine import journal
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, Step
-from drkit.restore.nodes.server_access import TargetMachines
-from drkit.restore.objects.isolation import (
+from drkit.restore.plan import cluster_plan
+from drkit.restore.plan.rebuild_spec import PARTIAL
+from drkit.restore.request import RestoreRequest
+from drkit.service.cronjobs.cronjob_objects import labels as own_labels
+from drkit.sources.k3s.restore.server_access import TargetMachines
+from drkit.sources.objects.restore.isolation import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
     create_namespaces,
     namespace_labels,
     reap_namespaces,
 )
-from drkit.restore.objects.object_selection import MANIFESTS_SOURCE
-from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
-from drkit.restore.plan import cluster_plan
-from drkit.restore.plan.rebuild_spec import PARTIAL
-from drkit.restore.request import RestoreRequest
-from drkit.schedule.cronjob_objects import labels as own_labels
+from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE
+from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Resource
     from drkit.cluster.kube.client import HttpApi
-    from drkit.restore.nodes.cluster_api import AdminApi
+    from drkit.sources.k3s.restore.cluster_api import AdminApi
 
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -12,13 +12,13 @@ import pytest
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
-from drkit.points.descriptor import OK, SourceEntry
 from drkit.restore.context import RestoreContext
-from drkit.restore.databases.cnpg_recreate import remove_old_cluster
-from drkit.restore.databases.database_actions import PodDatabaseSteps
-from drkit.restore.engine.step_graph import RestorePlan, Step
-from drkit.restore.objects.object_steps import BackedUpObjects, ObjectSteps
 from drkit.restore.request import RestoreRequest
+from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
+from drkit.sources.postgres.restore.cnpg_recreate import remove_old_cluster
+from drkit.sources.postgres.restore.database_actions import PodDatabaseSteps
+from drkit.steps.step_graph import RestorePlan, Step
+from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.e2e.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJournal
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
@@ -44,7 +44,7 @@ BUNDLES = resource("bundles", "Bundle", "trust.cert-manager.io", "v1alpha1", nam
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSite]:
     """Serve a cluster with the namespace ``shop`` and the kinds of several operators."""
-    monkeypatch.setattr("drkit.restore.objects.object_steps._OWNERS_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OWNERS_SECONDS", 0.0)
     with cluster_site(tmp_path, monkeypatch) as cluster:
         cluster.api.resources = [
             *(NAMESPACES, CONFIG_MAPS, SECRETS, INGRESSES, CLUSTERS, BACKUPS, CERTIFICATES, SEALED, EXTERNAL, BUNDLES),
@@ -158,7 +158,7 @@ def test_owner_that_an_operator_generates_is_found_later_or_reported(site: Clust
 
 def test_conflict_with_the_operator_is_retried(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
     """The operator may change the Secret at the same moment."""
-    monkeypatch.setattr("drkit.restore.objects.object_steps._OWNERS_SECONDS", 30.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._OWNERS_SECONDS", 30.0)
     add(site.api, SECRETS, "db-pooler", add(site.api, CLUSTERS, "db"))
     with restoring(site) as work:
         work.run("apply")

@@ -11,15 +11,15 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.restore import provision
 from drkit.restore.context import RestoreContext
-from drkit.restore.engine import journal
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import RestorePlan
-from drkit.restore.nodes import provision
-from drkit.restore.nodes.provision import Infrastructure, ProvisionSteps, load_infrastructure
-from drkit.restore.nodes.server_access import TargetMachines
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.provision import Infrastructure, ProvisionSteps, load_infrastructure
+from drkit.sources.k3s.restore.server_access import TargetMachines
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import RestorePlan
 from tests.contract.restore.test_traffic_cutover import with_options
 from tests.support.hetzner.old_cluster import RecordingReporter
 

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import TargetNotEmpty
-from drkit.restore.engine.step_graph import RestorePlan
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT, OldNode
-from drkit.restore.nodes.node_steps import NodeSetups
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
+from drkit.sources.k3s.file_archive import read_node_files
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, OldNode
+from drkit.sources.k3s.restore.node_steps import NodeSetups
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.steps.step_graph import RestorePlan
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.lab.node_access import read_source
 from tests.support.vault.memory_vault import MemoryVault, store_source
@@ -28,7 +28,7 @@ from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER,
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.restore.nodes.node_replacement import NewNode
+    from drkit.sources.k3s.restore.node_replacement import NewNode
 
 
 FILE = "/srv/own/file"

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import RestoreFailed
-from drkit.restore.engine.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
-from drkit.restore.objects.isolation import RehearsalFilter
+from drkit.sources.objects.restore.isolation import RehearsalFilter
+from drkit.steps.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 from tests.support.kube.api_server import CONFIG_MAPS, resource
 
@@ -60,7 +60,9 @@ def test_lost_node_port_makes_a_rebuild_partial(site: ClusterSite) -> None:
 def test_refused_pooler_is_named_with_a_command_that_accepts_a_partial_export(
     site: ClusterSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.restore.objects.object_steps.create_or_clone", lambda *_: {})  # no operator runs here
+    monkeypatch.setattr(
+        "drkit.sources.objects.restore.object_steps.create_or_clone", lambda *_: {}
+    )  # no operator runs here
     poolers = resource("poolers", "Pooler", CLUSTERS.group)
     site.api.resources.append(poolers)
     site.api.stale["example.com/v1"] = "no endpoints"
@@ -139,7 +141,7 @@ def test_claim_that_missed_its_data_is_not_created_empty_at_the_end(site: Cluste
 
 
 def test_only_a_job_with_a_ttl_may_disappear(site: ClusterSite, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.restore.objects.object_steps._COMPLETE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.restore.object_steps._COMPLETE_SECONDS", 0.0)
     jobs = resource("jobs", "Job", "batch")
     site.api.resources.append(jobs)
     for name, spec in {"brief": {"ttlSecondsAfterFinished": 0}, "lost": {}}.items():

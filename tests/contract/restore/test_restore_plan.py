@@ -15,13 +15,13 @@ from typer.testing import CliRunner
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
-from drkit.cluster.volume_claims import UncoveredVolume
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.restore.engine import journal
+from drkit.sources.volumes.volume_claims import UncoveredVolume
+from drkit.steps import restore_journal as journal
 from drkit.vault.borg import open_vaults
 
 if TYPE_CHECKING:

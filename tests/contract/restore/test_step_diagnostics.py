@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.datastore.detect import bootstrap_key_for
-from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cluster import k3s
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.progress import PlainReporter
-from drkit.restore.engine.executor import StepAction, StepCall
-from drkit.restore.engine.step_graph import NodeDetails, PendingDataDetails, PlannedSource, RestorePlan, Step
 from drkit.restore.extract_files import extract_sources
-from drkit.restore.nodes import stale_objects
-from drkit.restore.nodes.cluster_api import report_image_pulls
-from drkit.restore.nodes.node_replacement import NewNode
-from drkit.restore.nodes.node_steps import NodeSetups, NodeSteps
 from drkit.restore.request import RestoreRequest
+from drkit.sources.k3s.datastore.detect import bootstrap_key_for
+from drkit.sources.k3s.restore import stale_objects
+from drkit.sources.k3s.restore.cluster_api import report_image_pulls
+from drkit.sources.k3s.restore.node_replacement import NewNode
+from drkit.sources.k3s.restore.node_steps import NodeSetups, NodeSteps
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import NodeDetails, PendingDataDetails, PlannedSource, RestorePlan, Step
 from tests.e2e.test_cluster_restore_steps import FakeJournal
 from tests.support.builders import source
 from tests.support.k3s.directory_node import DirectoryNode

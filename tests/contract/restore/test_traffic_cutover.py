@@ -16,23 +16,23 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.lab.hetzner_api.http_server import serve_api
-from drkit.lab.workload.artifacts import generate_certificate
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import DesiredFloatingIp, DnsRecordSet, OldServer
 from drkit.restore import teardown
 from drkit.restore.context import RestoreContext
-from drkit.restore.engine import journal
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import RestorePlan
-from drkit.restore.nodes.node_replacement import NewNode
-from drkit.restore.nodes.provision import Infrastructure, ProvisionSteps, load_infrastructure
-from drkit.restore.nodes.server_access import TargetMachines, server_to_result
 from drkit.restore.old_cluster import check_health_url
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.provision import Infrastructure, ProvisionSteps, load_infrastructure
 from drkit.restore.request import RestoreRequest
 from drkit.restore.traffic_cutover import CutoverSteps
+from drkit.sources.k3s.restore.node_replacement import NewNode
+from drkit.sources.k3s.restore.server_access import TargetMachines, server_to_result
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import RestorePlan
+from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 TOKEN = "a-token-for-tests"

@@ -15,9 +15,6 @@ from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources.cluster_topology import TopologySource
-from drkit.backup.sources.manifests import ManifestsSource
-from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
@@ -26,21 +23,24 @@ from drkit.common import state
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, RestoreFailed, VaultConnectionLost, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.archive_reader import read_globals
-from drkit.points.descriptor import PARTIAL
-from drkit.points.selection import select_newest
-from drkit.points.signing import load_verifier
-from drkit.restore.engine import journal
-from drkit.restore.engine.attempt import VaultFallback, execute_plan
-from drkit.restore.engine.executor import StepAction
-from drkit.restore.engine.report_output import save_report
-from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
-from drkit.restore.nodes.node_steps import NodeSetups
-from drkit.restore.nodes.restore_datastore import DatastoreArchive, _upload
-from drkit.restore.objects.object_steps import BackedUpObjects
+from drkit.restore.attempt import VaultFallback, execute_plan
 from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.plan.planner import RestorePlanner
+from drkit.restore.report_output import save_report
 from drkit.restore.workload_data import VolumeSteps
+from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.sources.k3s.restore.node_steps import NodeSetups
+from drkit.sources.k3s.restore.restore_datastore import DatastoreArchive, _upload
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.sources.objects.restore.object_steps import BackedUpObjects
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import StepAction
+from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
+from drkit.vault.points.archive_reader import read_globals
+from drkit.vault.points.descriptor import PARTIAL
+from drkit.vault.points.selection import select_newest
+from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
 from tests.support import builders
@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from drkit.points.point import SourceCopies
-    from drkit.restore.engine.executor import StepCall
-    from drkit.restore.engine.journal import RestoreHistory
-    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.restore.restore_report import RestoreReport
+    from drkit.steps.executor import StepCall
+    from drkit.steps.restore_journal import RestoreHistory
+    from drkit.vault.points.point import SourceCopies
     from drkit.vault.vault import VaultReader
 
 

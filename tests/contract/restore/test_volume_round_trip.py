@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.backup.sources.volumes import ClaimSource
 from drkit.backup.verify_deep import ContentReport, verify_contents
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes import volume_archive
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore import workload_data
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
 from drkit.restore.plan.cluster_plan import LOAD_VOLUME, VERIFY_VOLUME
+from drkit.sources.volumes import volume_archive
+from drkit.sources.volumes.volume_source import ClaimSource
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
 from tests.support.hetzner.old_cluster import RecordingReporter
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.nodes.node import Node
-    from drkit.lab.storage_box_server import BorgServer
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit_lab.storage_box_server import BorgServer
 
 
 CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")

@@ -18,9 +18,9 @@ from drkit.common.config.sections import source_names
 from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.points import archive_names, catalog, signing
-from drkit.schedule.cronjob_config import SECRETS_DIR
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.vault.points import archive_names, catalog, signing
 from tests.support.clocks import ManualClock
 from tests.support.schedule.cronjobs_tree import config
 from tests.support.vault.memory_vault import MemoryVault

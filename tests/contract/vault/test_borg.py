@@ -24,7 +24,7 @@ from tests.support.tcp_proxy import cutting_proxy
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.lab.storage_box_server import BorgServer
+    from drkit_lab.storage_box_server import BorgServer
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:

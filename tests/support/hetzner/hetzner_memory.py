@@ -7,14 +7,14 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import DrkitError
-from drkit.lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses
-from drkit.lab.hetzner_api.storage_box_handlers import Document, create_storage_box
+from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses
+from drkit_lab.hetzner_api.storage_box_handlers import Document, create_storage_box
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from drkit.lab.hetzner_api.project_state import SimulatedProject
-    from drkit.lab.routing_config import HaproxyService
+    from drkit_lab.hetzner_api.project_state import SimulatedProject
+    from drkit_lab.routing_config import HaproxyService
 
 
 class MemoryBackend:

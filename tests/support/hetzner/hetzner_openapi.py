@@ -18,8 +18,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from drkit.lab.hetzner_api.error_responses import ErrorResponse
-from drkit.lab.hetzner_api.http_server import _Handler
+from drkit_lab.hetzner_api.error_responses import ErrorResponse
+from drkit_lab.hetzner_api.http_server import _Handler
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

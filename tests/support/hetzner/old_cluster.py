@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.common.progress import Task
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.provider import DesiredResources
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")

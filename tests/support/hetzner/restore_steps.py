@@ -9,8 +9,8 @@ from drkit.providers.provider import DnsRecordSet
 from tests.support.hetzner.old_cluster import RecordingReporter
 
 if TYPE_CHECKING:
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
     from drkit.providers.provider import DesiredResources, ProvisionedServer
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 TOKEN = "a-token-for-tests"

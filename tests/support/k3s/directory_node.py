@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.sources.server_files import ServerFilesSource
-from drkit.cluster.nodes.file_archive import NodeFile, read_node_files
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.sources.k3s.file_archive import NodeFile, read_node_files
+from drkit.sources.k3s.server_files import ServerFilesSource
 from tests.support.lab.node_access import read_source
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.state import exclusive_lock
-from drkit.lab import containers
-from drkit.lab.k3s.real_k3s import BINARY_VARIABLE
+from drkit_lab import containers
+from drkit_lab.k3s.real_k3s import BINARY_VARIABLE
 from tests.support.k3s.nodes import Node, docker, run_in_parallel
 from tests.support.lab.docker_containers import node_container, server_container
 

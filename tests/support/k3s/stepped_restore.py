@@ -17,23 +17,21 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from drkit.backup.sources.cluster_topology import TopologySource
-from drkit.backup.sources.datastore import DatastoreSource
-from drkit.backup.sources.server_files import ServerFilesSource
 from drkit.cluster.kube.client import connect
-from drkit.cluster.nodes.file_archive import read_node_files
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import K3sInstallation, SshConfig
-from drkit.points.descriptor import SourceEntry
-from drkit.restore.nodes import cluster_api, install_k3s
-from drkit.restore.nodes.node_replacement import (
+from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
+from drkit.sources.k3s.file_archive import read_node_files
+from drkit.sources.k3s.restore import cluster_api, install_k3s
+from drkit.sources.k3s.restore.node_replacement import (
     SKIP_FILE_CONTENT,
     NewNode,
     RebuildSettings,
     find_cluster_token,
     find_old_node,
 )
-from drkit.restore.nodes.restore_datastore import (
+from drkit.sources.k3s.restore.restore_datastore import (
     DatastoreArchive,
     restore_etcd,
     restore_postgresql,
@@ -41,17 +39,19 @@ from drkit.restore.nodes.restore_datastore import (
     start_all_components,
     start_api_only,
 )
-from drkit.restore.nodes.rewrite_config import NodeSetup, rewrite_node_config
-from drkit.restore.nodes.stale_objects import CleanupRequest
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.k3s.restore.stale_objects import CleanupRequest
+from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.streams import read
 from tests.support.vault.memory_vault import MemoryVault, store_source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from drkit.backup.sources.source import Source
     from drkit.cluster.kube.api import KubeClient
     from drkit.cluster.nodes.node import Node as Host
+    from drkit.steps.source import Source
     from tests.support.k3s.nodes import Node
 
 

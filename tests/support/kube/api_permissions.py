@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from drkit.cli.checks.cluster_checks import ApiPermission
+from drkit.setup.checks.cluster_checks import ApiPermission
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

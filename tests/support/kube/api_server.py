@@ -16,10 +16,10 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import yaml
 
-from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube import client
 from drkit.cluster.kube.api import Resource
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.setup.checks import cluster_checks
 from tests.support.kube import api_permissions
 from tests.support.kube.api_objects import APPLY, JSON, MemoryObjects, failure, key_of
 from tests.support.kube.kubernetes_schemas import violations

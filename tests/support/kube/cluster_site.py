@@ -6,15 +6,15 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.backup.sources.cluster_topology import TopologySource
-from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.progress import PlainReporter
-from drkit.points import catalog
-from drkit.points.signing import load_verifier
+from drkit.sources.k3s.cluster_topology import TopologySource
+from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.vault.points import catalog
+from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.vault.memory_vault import MemoryVault
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from drkit.backup.sources.source import Source
     from drkit.cluster.nodes.node import Node
-    from drkit.points.descriptor import Descriptor
+    from drkit.steps.source import Source
+    from drkit.vault.points.descriptor import Descriptor
 
 
 class ClusterSite:

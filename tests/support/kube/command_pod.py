@@ -9,17 +9,17 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from drkit.backup.sources.commands import CommandSource
 from drkit.backup.verify_deep import verify_contents
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common.config.sections import CommandSourceConfig
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
 from drkit.restore.plan.cluster_plan import LOAD_DUMP
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import RestoreRequest
 from drkit.restore.workload_data import CommandSteps
+from drkit.sources.commands.command_source import CommandSource
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
     from tests.support.kube.api_server import MemoryApi
 
 

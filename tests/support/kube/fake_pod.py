@@ -15,7 +15,7 @@ from tests.support.processes import command_line, is_alive
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 SOCKETS = "/controller/run"

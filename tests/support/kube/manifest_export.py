@@ -7,9 +7,9 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from drkit.backup.sources.manifests import ManifestsSource
-from drkit.cluster.manifests import read_export
 from drkit.common.tar import read_tar
+from drkit.sources.objects import read_export
+from drkit.sources.objects.objects_source import ManifestsSource
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import KubeApi, Object, Resource

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from drkit.common.config.loader import load_config
-from drkit.points.signing import load_or_create_signer
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.vault.points.signing import load_or_create_signer
 from tests.support import ROOT
 from tests.support.lab.lab_commands import kubectl
 from tests.support.site import DRKIT
@@ -21,7 +21,7 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.schedule.kustomize import KustomizeTree
+    from drkit.service.cronjobs.kustomize import KustomizeTree
 
 
 Lab = dict[str, Any]

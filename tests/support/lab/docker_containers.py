@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab.topology import CAPABILITIES
+from drkit_lab.topology import CAPABILITIES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

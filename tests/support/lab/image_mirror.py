@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.releases import PublishedImage
+    from drkit_lab.releases import PublishedImage
 
 
 _TYPE = "application/vnd.oci.image"

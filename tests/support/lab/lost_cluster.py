@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.progress import PlainReporter
-from drkit.lab import containers, docker_engine, running_lab
-from drkit.lab.generated_files import LabFiles
-from drkit.lab.workload import artifacts
-from drkit.lab.workload.deploy import prepare_images
+from drkit_lab import containers, docker_engine, running_lab
+from drkit_lab.generated_files import LabFiles
+from drkit_lab.workload import artifacts
+from drkit_lab.workload.deploy import prepare_images
 from tests.support.lab.lab_commands import kubectl, run_ssh
 from tests.support.site import PASSPHRASE, CommandResult, Site, finish
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.topology import LabTopology
 
 
 Lab = dict[str, Any]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
-from drkit.lab import containers, generated_files, running_lab
+from drkit_lab import containers, generated_files, running_lab
 from tests.support.lab.docker_containers import node_container
 from tests.support.waiting import until
 

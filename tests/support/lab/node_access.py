@@ -17,8 +17,8 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.backup.sources.source import Source
     from drkit.cluster.nodes.node import Node
+    from drkit.steps.source import Source
 
 
 Lab = dict[str, Any]
@@ -73,7 +73,7 @@ import sys, time
 from pathlib import Path
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
-from drkit.backup.sources.datastore import DatastoreSource
+from drkit.sources.k3s.datastore.datastore_source import DatastoreSource
 address, user, key, known_hosts = sys.argv[1:]
 node = SshNode("server-1", address, SshConfig(user=user, key=Path(key), known_hosts=Path(known_hosts)))
 with DatastoreSource((node,), "killed").open():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import BULK_LIMITS
-from drkit.lab.control_plane import control_plane
+from drkit_lab.control_plane import control_plane
 from tests.support.kube.manifest_export import export
 from tests.support.waiting import until
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.kube.client import HttpApi
-    from drkit.lab.control_plane import ControlPlane
+    from drkit_lab.control_plane import ControlPlane
     from tests.support.kube.manifest_export import Exported
 
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import running_lab
-from drkit.lab.generated_files import TARGET
-from drkit.lab.rehearse import destroy_nodes
-from drkit.lab.topology import ContainerRole
+from drkit_lab import running_lab
+from drkit_lab.generated_files import TARGET
+from drkit_lab.rehearse import destroy_nodes
+from drkit_lab.topology import ContainerRole
 from tests.support.lab.lab_commands import kubectl
 from tests.support.lab.lost_cluster import SPARES, request_document, spare_machines
 from tests.support.runbooks import pages
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
+    from drkit_lab.topology import LabTopology
     from tests.support.lab.lab_commands import LabUser
     from tests.support.runbooks import Block
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, running_lab
+from drkit_lab import containers, running_lab
 from tests.support.lab.lab_commands import kubectl, run_ssh
 from tests.support.lab.lost_cluster import wait_for_command
 from tests.support.postgres import postgres_clients
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from docker import DockerClient
 
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.topology import LabTopology
     from tests.support.lab.lab_commands import LabUser
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import http.client
 from typing import TYPE_CHECKING, Any
 
-from drkit.lab import containers, routing_config, running_lab
-from drkit.lab.topology import ContainerRole
+from drkit_lab import containers, routing_config, running_lab
+from drkit_lab.topology import ContainerRole
 
 if TYPE_CHECKING:
     from docker import DockerClient
 
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.topology import LabTopology
 
 
 def resolve_name(lab: dict[str, Any], name: str) -> str:

@@ -13,28 +13,28 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.backup.sources.dsn_databases import open_dump
-from drkit.backup.wal_recovery import recover
-from drkit.backup.wal_streams import configured_streams
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
-from drkit.lab import postgres as lab_postgres
-from drkit.lab.ports import free_port
-from drkit.points import signing
-from drkit.points.wal_archive import WalArchive, recovery_windows, windows_for
-from drkit.postgres import programs
-from drkit.postgres.connection import libpq_environment
-from drkit.postgres.database_access import NetworkDatabase
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows, windows_for
+from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.vault.points import signing
+from drkit_lab import postgres as lab_postgres
+from drkit_lab.ports import free_port
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from drkit.backup.wal_streams import WalStream
-    from drkit.lab.postgres import LabPostgres
-    from drkit.points.wal_archive import WalRecord
+    from drkit.sources.postgres.wal.wal_archive import WalRecord
+    from drkit.sources.postgres.wal.wal_streams import WalStream
+    from drkit_lab.postgres import LabPostgres
     from tests.support.site import Site
 
 

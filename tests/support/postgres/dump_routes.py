@@ -10,19 +10,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from drkit.backup.sources.dsn_databases import open_dump
 from drkit.backup.verify_deep import restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
-from drkit.lab import postgres as lab_postgres
-from drkit.postgres import programs, roles
-from drkit.postgres.connection import parse_dsn
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.pod_access import PodDatabase
-from drkit.postgres.scratch.start import start_for_extensions
-from drkit.restore.databases import load_and_verify, target_database
-from drkit.restore.databases.load_and_verify import DumpOrigin
-from drkit.restore.databases.target_database import TargetDatabase
+from drkit.sources.postgres import roles
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.connection import parse_dsn
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.restore import load_and_verify, target_database
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.target_database import TargetDatabase
+from drkit.sources.postgres.scratch.start import start_for_extensions
+from drkit_lab import postgres as lab_postgres
 from tests.e2e.test_pod_restore import FixedDestination, SilentTask
 from tests.support.builders import source
 from tests.support.kube.fake_pod import LocalPod
@@ -32,9 +33,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.backup.verify_deep import ContentReport
-    from drkit.lab.postgres import LabPostgres
-    from drkit.points.descriptor import SourceEntry
-    from drkit.postgres.load_dump import LoadResult
+    from drkit.sources.postgres.load.load_dump import LoadResult
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit_lab.postgres import LabPostgres
 
     Access = NetworkDatabase | PodDatabase
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import psycopg
 
-from drkit.postgres.connection import Dsn
+from drkit.sources.postgres.client.connection import Dsn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

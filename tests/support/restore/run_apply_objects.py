@@ -14,9 +14,9 @@ from pathlib import Path
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import BULK_LIMITS
-from drkit.cluster.manifests import read_export
-from drkit.restore.objects.apply import apply
-from drkit.restore.objects.object_selection import spool_objects
+from drkit.sources.objects import read_export
+from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.object_selection import spool_objects
 
 
 def _print_progress(done: int, _: int) -> None:

@@ -17,21 +17,21 @@ from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.progress import PlainReporter
-from drkit.points.archive_reader import stream_archive
-from drkit.points.catalog import open_descriptor, read_catalog
-from drkit.points.selection import select_newest
-from drkit.restore.databases import cnpg_recreate, load_and_verify, target_database
-from drkit.restore.databases.load_and_verify import DumpOrigin
-from drkit.restore.databases.staging_database import application_name
-from drkit.restore.databases.target_database import PrimaryDestination, TargetDatabase
-from drkit.restore.nodes.stale_objects import SECRETS
-from drkit.restore.objects import owners
+from drkit.sources.k3s.restore.stale_objects import SECRETS
+from drkit.sources.objects.restore import owners
+from drkit.sources.postgres.restore import cnpg_recreate, load_and_verify, target_database
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
+from drkit.sources.postgres.restore.staging_database import application_name
+from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
+from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.catalog import open_descriptor, read_catalog
+from drkit.vault.points.selection import select_newest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from drkit.cluster.kube.client import HttpApi
-    from drkit.points.descriptor import SourceEntry
+    from drkit.vault.points.descriptor import SourceEntry
     from drkit.vault.vault import Vault
 
 

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
+from drkit.restore import provision
+from drkit.restore.attempt import execute_plan
 from drkit.restore.cluster_restore import ClusterRestore
 from drkit.restore.context import RestoreContext
-from drkit.restore.engine import journal
-from drkit.restore.engine.attempt import execute_plan
-from drkit.restore.engine.executor import StepAction, StepCall
-from drkit.restore.engine.report_output import save_report
-from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, Step, parse_plan
-from drkit.restore.nodes import provision
-from drkit.restore.nodes.server_access import TargetMachines
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import HETZNER, MANIFESTS, MachineSpec, RebuildSpec
+from drkit.restore.report_output import save_report
+from drkit.sources.k3s.restore.server_access import TargetMachines
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan
 from tests.support.lab.node_access import shell
 
 if TYPE_CHECKING:

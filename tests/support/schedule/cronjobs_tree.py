@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from drkit.cli.checks import cluster_checks
 from drkit.common.config.model import Config
 from drkit.common.config.shares import share_repositories
-from drkit.schedule.kustomize import KustomizeTree
+from drkit.service.cronjobs.kustomize import KustomizeTree
+from drkit.setup.checks import cluster_checks
 from tests.support import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from drkit.cli.checks.cluster_checks import ApiPermission
+    from drkit.setup.checks.cluster_checks import ApiPermission
 
 
 COMMITTED = ROOT / "cronjobs"

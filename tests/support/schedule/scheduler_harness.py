@@ -8,18 +8,18 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from drkit.monitor.job_events import BACKUP
-from drkit.schedule.daemon import Daemon
-from drkit.schedule.job_records import JobStore
-from drkit.schedule.job_runner import SchedulerContext, VaultQueue
-from drkit.schedule.jobs import CronSchedule, ScheduledJob
+from drkit.service.monitor.job_events import BACKUP
+from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.job_records import JobStore
+from drkit.service.schedule.job_runner import SchedulerContext, VaultQueue
+from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
 from tests.support.clocks import ManualClock
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.common.progress import LogLevel
-    from drkit.monitor.job_events import JobEvent
+    from drkit.service.monitor.job_events import JobEvent
 
 
 BEGIN = datetime(2026, 3, 2, 1, tzinfo=UTC)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.lab.hetzner_api.http_server import serve_api
-from drkit.lab.hetzner_api.project_state import ReservedAddresses
+from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.project_state import ReservedAddresses
 from tests.contract.restore.test_traffic_cutover import TOKEN
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.hetzner_api.http_server import HetznerStandIn
-    from drkit.restore.nodes.provision import Infrastructure
+    from drkit.restore.provision import Infrastructure
+    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class LoopbackMachines(MemoryBackend):

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from drkit.common.seccomp import SeccompFilter
-from drkit.schedule import daemon
+from drkit.service.schedule import daemon
 
 ALLOW, DENY = 0x7FFF0000, 0x00050000 | errno.EPERM
 CLONE_NEWUSER = 0x10000000

@@ -12,9 +12,9 @@ from drkit.common.config.model import Config
 from drkit.common.errors import SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
-from drkit.points import catalog
-from drkit.points.signing import load_verifier
-from drkit.restore.engine.journal import points_in_use
+from drkit.steps.restore_journal import points_in_use
+from drkit.vault.points import catalog
+from drkit.vault.points.signing import load_verifier
 from tests.support.builders import NOON
 from tests.support.clocks import ManualClock
 from tests.support.vault.memory_vault import MemoryVault

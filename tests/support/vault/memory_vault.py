@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
 from drkit.common.streams import MemoryStream
-from drkit.points.descriptor import OK, SourceEntry
+from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.vault import Archive, StoredArchive, StoredFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from drkit.backup.sources.source import Source
     from drkit.common.source_details import SourceDetails
+    from drkit.steps.source import Source
     from drkit.vault.vault import ArchiveInput, VaultReader
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.lab.storage_box_server import LoopbackStorageBox
+    from drkit_lab.storage_box_server import LoopbackStorageBox
 
 
 def client(program: str, key: Path, port: int) -> list[str]:

@@ -20,7 +20,7 @@ from drkit.audit.settings import read_settings
 from drkit.audit.settings.timing_model import apply_overrides
 from drkit.common.config.model import Config
 from drkit.common.config.sections import ClusterConfig
-from drkit.points.catalog import Catalog
+from drkit.vault.points.catalog import Catalog
 from tests.support.audit.cluster_changes import (
     add_objects,
     balancer_targets,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     from drkit.audit.audit_snapshot import BackupState
     from drkit.cluster.nodes.inventory import ClusterMember
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
     from tests.support.audit.cluster_changes import Project
     from tests.support.audit.reference_cluster import Objects
 

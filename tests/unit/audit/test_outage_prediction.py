@@ -27,8 +27,8 @@ from drkit.audit.settings.timing_model import OVERRIDE_KEYS, TimingValue, apply_
 from drkit.common.errors import UsageError
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Drill, Injection, Probe
 from drkit.drill.verdict import PARTS
-from drkit.lab.balancer_checks import to_health_checks
-from drkit.lab.routing_config import INGRESS_SERVICES, HaproxyState
+from drkit_lab.balancer_checks import to_health_checks
+from drkit_lab.routing_config import INGRESS_SERVICES, HaproxyState
 from tests.support.audit.reference_cluster import Objects, node, pods, snapshot, workload
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from typing import Any, cast
 
 import pytest
 
-from drkit.backup.sources import cnpg_databases
 from drkit.common.config.model import Config
 from drkit.common.errors import KubeRefused
+from drkit.sources.postgres import cnpg_databases
 
 
 class RestrictedKube:

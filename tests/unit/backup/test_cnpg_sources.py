@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from drkit.backup.sources import cnpg_databases
 from drkit.cluster.cnpg import PostgresInstance, wait_for_instance
 from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
+from drkit.sources.postgres import cnpg_databases
 from tests.unit.cluster.test_cnpg import MAIN, FakePsql, cluster, pod
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from drkit.cluster.kube.api import KubeClient
-    from drkit.postgres.pod_access import PodDatabase
+    from drkit.sources.postgres.client.pod_access import PodDatabase
 
 
 REFUSED = 'connection to server on socket "/controller/run/.s.PGSQL.5432" failed: No such file or directory'

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.backup.datastore.embedded_datastores import BUSY, NOT_HEALTHY
-from drkit.backup.sources.datastore import ELECTION_SECONDS, SNAPSHOT_SECONDS, ServerFailures
+from drkit.sources.k3s.datastore.datastore_source import ELECTION_SECONDS, SNAPSHOT_SECONDS, ServerFailures
+from drkit.sources.k3s.datastore.embedded_datastores import BUSY, NOT_HEALTHY
 
 
 @pytest.mark.parametrize(

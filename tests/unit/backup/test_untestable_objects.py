@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drkit.backup.verify_deep import _untestable_objects
-from drkit.postgres.load_dump import LoadResult, RefusedObject
+from drkit.sources.postgres.load.load_dump import LoadResult, RefusedObject
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.cli.checks.runner import CheckRunner, CheckSpec
-from drkit.cli.checks.vault_checks import DiskSpace, compute_skew, parse_df
+from drkit.setup.checks.runner import CheckRunner, CheckSpec
+from drkit.setup.checks.vault_checks import DiskSpace, compute_skew, parse_df
 
 DF = "Filesystem 1024-blocks Used Available Capacity Mounted on\n/dev/sda1 1000000 {used} {free} 91% /home\n"
 

@@ -14,8 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from drkit.cli.setup.config_file import make_passphrase, render_config, write_config
-from drkit.cli.setup.discover import (
+from drkit.common.config.loader import load_config
+from drkit.common.config.model import config_schema
+from drkit.common.errors import UsageError
+from drkit.setup.config_file import make_passphrase, render_config, write_config
+from drkit.setup.discover import (
     DiscoveredCluster,
     DiscoveredNode,
     DiscoveredPostgres,
@@ -26,9 +29,6 @@ from drkit.cli.setup.discover import (
     ingress_urls,
     match_project,
 )
-from drkit.common.config.loader import load_config
-from drkit.common.config.model import config_schema
-from drkit.common.errors import UsageError
 from tests.support import ROOT
 
 if TYPE_CHECKING:

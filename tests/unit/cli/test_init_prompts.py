@@ -5,8 +5,8 @@ from __future__ import annotations
 import io
 from typing import TYPE_CHECKING
 
-from drkit.cli.setup.discover import InitOptions
-from drkit.cli.setup.wizard import InitRequest, run_init
+from drkit.setup.discover import InitOptions
+from drkit.setup.wizard import InitRequest, run_init
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,9 +15,9 @@ import pytest
 import typer.main
 
 import drkit
-from demo.terminal import _STYLES
 from drkit.cli.main import app
 from drkit.common.text_format import wrap_text
+from drkit_lab.demo.terminal import _STYLES
 
 _EVERY_STYLE = """
 from drkit.common.progress import make_reporter

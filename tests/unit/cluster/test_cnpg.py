@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, choose_instance, ready_instances
-from drkit.cluster.volume_claims import find_uncovered_volumes, format_volume
 from drkit.common.errors import SourceFailed
-from drkit.points.descriptor import SourceEntry
-from drkit.points.selection import compare_source_names
-from drkit.postgres.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
+from drkit.sources.postgres.client.sql_session import PsqlSession, StatementFailed, TableScan, parse_row, psql_script
+from drkit.sources.volumes.volume_claims import find_uncovered_volumes, format_volume
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.selection import compare_source_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -227,7 +227,7 @@ def test_run_without_databases_keeps_the_recorded_sources() -> None:
 
 def test_output_is_limited_while_counting_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pod must not be able to fill drkit's memory with an endless line."""
-    monkeypatch.setattr("drkit.postgres.sql_session._MAX_ROW_BYTES", 100)
+    monkeypatch.setattr("drkit.sources.postgres.client.sql_session._MAX_ROW_BYTES", 100)
     running = FakePsql(lambda _: "x" * 1000, ends=True)
     with pytest.raises(StatementFailed, match="more than 100 bytes"):
         PsqlSession(running, running.abort).scan(TableScan(statement="copy t to '/dev/null'"))

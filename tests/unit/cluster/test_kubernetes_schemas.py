@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from drkit.cluster.kube.client import connect
-from drkit.lab.cnpg.standin import cluster_objects
-from drkit.lab.workload import artifacts
+from drkit_lab.cnpg.standin import cluster_objects
+from drkit_lab.workload import artifacts
 from tests.support.audit.rule_violations import CASES
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api
 from tests.support.kube.kubernetes_schemas import violations

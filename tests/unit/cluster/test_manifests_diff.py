@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from drkit.cluster.kube.client import HttpApi, connect
-from drkit.cluster.manifests import apply_order
-from drkit.cluster.manifests.dry_run import dry_run_objects
-from drkit.cluster.manifests.object_diff import (
+from drkit.common.disclosure.hidden_values import HIDDEN
+from drkit.common.errors import KubeUnreachable
+from drkit.sources.objects import apply_order
+from drkit.sources.objects.dry_run import dry_run_objects
+from drkit.sources.objects.object_diff import (
     ADDED,
     CHANGED,
     REMOVED,
@@ -17,8 +19,6 @@ from drkit.cluster.manifests.object_diff import (
     ObjectChange,
     diff_objects,
 )
-from drkit.common.disclosure.hidden_values import HIDDEN
-from drkit.common.errors import KubeUnreachable
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
 
 if TYPE_CHECKING:

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from drkit.backup.sources.manifests import ManifestsSource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
-from drkit.cluster.manifests import read_export
-from drkit.cluster.manifests.export import LIST_ATTEMPTS
-from drkit.cluster.manifests.read_export import extract_export
-from drkit.cluster.manifests.spool import Spool
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
+from drkit.sources.objects import read_export
+from drkit.sources.objects.export import LIST_ATTEMPTS
+from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.sources.objects.read_export import extract_export
+from drkit.sources.objects.spool import Spool
 from tests.support.builders import NOON
 from tests.support.kube import manifest_export
 from tests.support.kube.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
@@ -192,7 +192,7 @@ def test_restarting_server_is_awaited(api: MemoryApi) -> None:
 def test_remaining_kinds_are_skipped_once_the_server_is_unreachable(
     api: MemoryApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.cluster.manifests.export._RESTART_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.sources.objects.export._RESTART_SECONDS", 0.0)
     for number in range(50):
         api.resources.append(resource(f"kinds{number}", f"Kind{number}", f"g{number}.example.com"))
     _add_config_maps(api, 3)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Resource
-from drkit.cluster.manifests import export
+from drkit.sources.objects import export
 
 KIND = Resource("rbac.authorization.k8s.io", "v1", "clusterroles", "ClusterRole", namespaced=False, verbs=frozenset())
 _names = st.one_of(

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Object, Resource
-from drkit.cluster.manifests.restorable import skip_reason, strip_generated_fields
+from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

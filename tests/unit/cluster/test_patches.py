@@ -30,7 +30,7 @@ from drkit.cluster.kube.client import connect
 from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
-from drkit.restore.objects.object_steps import reapply_patches
+from drkit.sources.objects.restore.object_steps import reapply_patches
 from tests.support import ROOT
 from tests.support.audit.reference_cluster import hardened
 from tests.support.kube.api_field_ownership import FieldOwnership

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from drkit.cli.checks import cluster_checks
-from drkit.cli.checks.cluster_checks import ApiPermission
 from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.drill import cluster_health
 from drkit.drill.cluster_watcher import WATCHED_KINDS, WatchedKind
+from drkit.setup.checks import cluster_checks
+from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support.kube.api_permissions import covers, required_permission
 from tests.support.kube.api_server import memory_api
 

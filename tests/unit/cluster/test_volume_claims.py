@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster import volume_claims
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
-from drkit.restore.objects.suspend_workloads import find_volume_users
 from drkit.restore.workload_data import choose_node
+from drkit.sources.objects.restore.suspend_workloads import find_volume_users
+from drkit.sources.volumes import volume_claims
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object

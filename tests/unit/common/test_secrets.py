@@ -15,7 +15,7 @@ from drkit.common.config import secrets
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError
 from drkit.common.process import TAIL_LINES, tail
-from drkit.postgres.connection import libpq_environment, parse_dsn
+from drkit.sources.postgres.client.connection import libpq_environment, parse_dsn
 
 PASSWORD = "s3cret:with\\odd @characters"
 

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.clock import format_timestamp
@@ -27,6 +26,7 @@ from drkit.drill.cluster_health import (
 from drkit.drill.snapshot import take_snapshot
 from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
+from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cli.checks import cluster_checks
 from drkit.cluster import lease
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
+from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
 if TYPE_CHECKING:

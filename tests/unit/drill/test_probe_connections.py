@@ -25,7 +25,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
 from drkit.drill.target_cluster import find_stand_ins
-from drkit.postgres.roles import scram_verifier
+from drkit.sources.postgres.roles import scram_verifier
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

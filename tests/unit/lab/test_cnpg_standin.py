@@ -6,9 +6,9 @@ from typing import Any
 
 from cryptography import x509
 
-from drkit.lab.cnpg.standin import cluster_objects, cluster_spec, instance, pooler
-from drkit.lab.cnpg.standin.cluster_spec import ClusterSpec, owner_reference, parse_cluster
-from drkit.lab.cnpg.standin.next_actions import (
+from drkit_lab.cnpg.standin import cluster_objects, cluster_spec, instance, pooler
+from drkit_lab.cnpg.standin.cluster_spec import ClusterSpec, owner_reference, parse_cluster
+from drkit_lab.cnpg.standin.next_actions import (
     UNRECOVERABLE,
     ObservedInstances,
     ReconcileActions,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.lab.docker_engine import parse_frames
+from drkit_lab.docker_engine import parse_frames
 
 
 def test_stdout_and_stderr_frames_are_separated() -> None:

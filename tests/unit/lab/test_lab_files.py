@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.cli.lab import _print_status
 from drkit.common.config.loader import load_config
 from drkit.common.errors import PreflightFailed
-from drkit.lab import docker_engine, generated_files, routing_config
-from drkit.lab.generated_files import LabCredentials, LabFiles, initial_files, render_drkit_yaml
-from drkit.lab.image_recipes import POSTGRES, ContextFile, ImageLayer, ImageRecipe, read_recipe
-from drkit.lab.lab_status import describe_lab
-from drkit.lab.lifecycle import parse_heartbeats, parse_start_time
-from drkit.lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
-from drkit.lab.topology import ContainerRole, LabDatastore, LabSpec, plan_topology
+from drkit_lab import docker_engine, generated_files, routing_config
+from drkit_lab.generated_files import LabCredentials, LabFiles, initial_files, render_drkit_yaml
+from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageLayer, ImageRecipe, read_recipe
+from drkit_lab.lab_command import _print_status
+from drkit_lab.lab_status import describe_lab
+from drkit_lab.lifecycle import parse_heartbeats, parse_start_time
+from drkit_lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
+from drkit_lab.topology import ContainerRole, LabDatastore, LabSpec, plan_topology
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.lab.topology import LabTopology
+    from drkit_lab.topology import LabTopology
 
 
 ACCESS = LabCredentials("ssh-ed25519 NODE", "ssh-ed25519 APPEND", "ssh-ed25519 FULL", "the-token", "the-password")

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from drkit.lab.image_build import concurrently
+from drkit_lab.image_build import concurrently
 
 
 def test_steps_overlap_and_results_keep_their_order() -> None:

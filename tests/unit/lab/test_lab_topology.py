@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from drkit.backup import prepare_vaults
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.common.state import state_dir
-from drkit.lab import containers
-from drkit.lab.containers import SUBNET_POOL, check_inotify, choose_subnet, inotify_in_use, parse_routes
-from drkit.lab.topology import (
+from drkit.vault.borg_command import vault_identity
+from drkit_lab import containers
+from drkit_lab.containers import SUBNET_POOL, check_inotify, choose_subnet, inotify_in_use, parse_routes
+from drkit_lab.topology import (
     CAPABILITIES,
     ContainerRole,
     LabDatastore,
@@ -24,7 +25,6 @@ from drkit.lab.topology import (
     plan_topology,
     required_recipes,
 )
-from drkit.vault.borg_command import vault_identity
 
 if TYPE_CHECKING:
     from pathlib import Path

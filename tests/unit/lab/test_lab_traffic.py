@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import DrkitError
-from drkit.lab import routing_config
-from drkit.lab.hetzner_api.container_backend import parse_host_key
 from drkit.providers import first_boot
+from drkit_lab import routing_config
+from drkit_lab.hetzner_api.container_backend import parse_host_key
 
 addresses = st.ip_addresses(v=4).map(str)
 hosts = st.from_regex(r"[a-z][a-z0-9-]{0,20}[a-z0-9]", fullmatch=True)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import PreflightFailed, UsageError
-from drkit.lab.image_build import may_grant_sys_resource
-from drkit.lab.k3s import standin_build
-from drkit.lab.k3s.real_k3s import (
+from drkit_lab.image_build import may_grant_sys_resource
+from drkit_lab.k3s import standin_build
+from drkit_lab.k3s.real_k3s import (
     CustomK3s,
     files_digest,
     is_stand_in,
@@ -17,7 +17,7 @@ from drkit.lab.k3s.real_k3s import (
     parse_version_line,
     write_node_files,
 )
-from drkit.lab.k3s.standin import VERSION
+from drkit_lab.k3s.standin import VERSION
 
 if TYPE_CHECKING:
     from pathlib import Path

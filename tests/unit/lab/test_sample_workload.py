@@ -10,11 +10,11 @@ import pytest
 from ruamel.yaml import YAML
 
 from drkit.common.errors import PreflightFailed
-from drkit.lab import releases
-from drkit.lab.image_recipes import POSTGRES
-from drkit.lab.topology import LabSpec, LabTopology, plan_topology
-from drkit.lab.workload import artifacts, deploy
-from drkit.lab.workload.ingress_controller import build_routes, render_config, tls_secrets
+from drkit_lab import releases
+from drkit_lab.image_recipes import POSTGRES
+from drkit_lab.topology import LabSpec, LabTopology, plan_topology
+from drkit_lab.workload import artifacts, deploy
+from drkit_lab.workload.ingress_controller import build_routes, render_config, tls_secrets
 
 NOW = datetime(2026, 11, 22, 3, tzinfo=UTC)
 NAMES = {

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit.lab.k3s.standin import node_state
-from drkit.lab.k3s.standin.networking import ApiServerProxy, is_dropped
-from drkit.lab.ports import free_port
+from drkit_lab.k3s.standin import node_state
+from drkit_lab.k3s.standin.networking import ApiServerProxy, is_dropped
+from drkit_lab.ports import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.common.errors import PreflightFailed
-from drkit.lab import image_recipes, packages
-from drkit.lab.image_recipes import RECIPES_DIRECTORY
-from drkit.lab.k3s import standin_build
-from drkit.lab.k3s.standin import KUBERNETES_VERSION, version_text
+from drkit_lab import image_recipes, packages
+from drkit_lab.image_recipes import RECIPES_DIRECTORY
+from drkit_lab.k3s import standin_build
+from drkit_lab.k3s.standin import KUBERNETES_VERSION, version_text
 
 if TYPE_CHECKING:
     from pathlib import Path

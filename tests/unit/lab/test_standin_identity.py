@@ -10,8 +10,8 @@ from cryptography import x509
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drkit.lab.k3s.standin import api_clients, bootstrap, node_state, pki, supervisor
-from drkit.lab.k3s.standin.log import FatalError
+from drkit_lab.k3s.standin import api_clients, bootstrap, node_state, pki, supervisor
+from drkit_lab.k3s.standin.log import FatalError
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from drkit.lab.k3s.standin import agent, api_clients, components, datastore_member, etcd_client, settings, snapshots
-from drkit.lab.k3s.standin.deploy_controller import node_hosts, read_packaged, render_manifest, select_manifests
-from drkit.lab.k3s.standin.log import FatalError
+from drkit_lab.k3s.standin import agent, api_clients, components, datastore_member, etcd_client, settings, snapshots
+from drkit_lab.k3s.standin.deploy_controller import node_hosts, read_packaged, render_manifest, select_manifests
+from drkit_lab.k3s.standin.log import FatalError
 
 NOON = datetime(2026, 2, 27, 12, 0, 30, tzinfo=UTC)
 

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
-from drkit.backup.wal_maintenance import ContinuousStatus
 from drkit.cli.main import app
 from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import DeliveryFailed, UsageError
-from drkit.monitor import prometheus
-from drkit.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
-from drkit.monitor.status_assessment import StatusAssessment, assess_status
-from drkit.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.service.monitor import prometheus
+from drkit.service.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build_samples
+from drkit.service.monitor.status_assessment import StatusAssessment, assess_status
+from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
+from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed
 from tests.support.http_sink import Sink, sink

@@ -15,7 +15,7 @@ from drkit.common import redaction, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed
-from drkit.monitor.alerts import (
+from drkit.service.monitor.alerts import (
     Alert,
     NotificationKind,
     SentAlert,
@@ -24,10 +24,10 @@ from drkit.monitor.alerts import (
     record_sent,
     select_changes,
 )
-from drkit.monitor.job_events import JobChange, JobEvent, JobHealth, JobOutcome
-from drkit.monitor.notifier import Notifier, PingClient
-from drkit.monitor.status_assessment import assess_status
-from drkit.monitor.status_facts import JobFacts, VaultFacts
+from drkit.service.monitor.job_events import JobChange, JobEvent, JobHealth, JobOutcome
+from drkit.service.monitor.notifier import Notifier, PingClient
+from drkit.service.monitor.status_assessment import assess_status
+from drkit.service.monitor.status_facts import JobFacts, VaultFacts
 from tests.support.builders import NOON, point
 from tests.support.http_sink import Sink, sink
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
@@ -96,7 +96,7 @@ def event(change: JobChange, job: str = "backup", **overrides: Any) -> JobEvent:
 
 @pytest.fixture(autouse=True)
 def _retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drkit.monitor.notifier._PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.service.monitor.notifier._PAUSE_SECONDS", 0.0)
 
 
 @pytest.fixture
@@ -222,7 +222,7 @@ def test_undelivered_message_is_sent_with_the_next_event_of_any_job(server: Sink
 def test_message_is_queued_while_another_sender_holds_the_lock(
     server: Sink, harness: NotifierHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drkit.monitor.notifier._LOCK_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.service.monitor.notifier._LOCK_WAIT_SECONDS", 0.0)
     with state.exclusive_lock("notify-docfast", "the test", 0.0, lambda _: AssertionError(), lambda _: None):
         for job in ("prune", "verify"):
             harness.new_notifier()(event(JobChange.FAILURE, job=job, kind=job))

@@ -10,15 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.wal_maintenance import ContinuousStatus
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.progress import TextLog
-from drkit.monitor import status_report
-from drkit.monitor.alerts import alerts_from_status
-from drkit.monitor.job_events import JobHealth, JobOutcome
-from drkit.monitor.status_assessment import (
+from drkit.service.monitor import status_report
+from drkit.service.monitor.alerts import alerts_from_status
+from drkit.service.monitor.job_events import JobHealth, JobOutcome
+from drkit.service.monitor.status_assessment import (
     AT_RISK,
     NOTE,
     SAFE,
@@ -28,20 +27,21 @@ from drkit.monitor.status_assessment import (
     StatusAssessment,
     assess_status,
 )
-from drkit.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts, VaultFacts
-from drkit.points import recoverability
-from drkit.points.catalog import Catalog
-from drkit.points.recoverability import assess_recoverability
-from drkit.schedule import job_records
-from drkit.schedule.job_records import FinishedRun, JobStore, lock_name
-from drkit.schedule.jobs import CronSchedule
+from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, RestoreFacts, StatusFacts, VaultFacts
+from drkit.service.schedule import job_records
+from drkit.service.schedule.job_records import FinishedRun, JobStore, lock_name
+from drkit.service.schedule.jobs import CronSchedule
+from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
+from drkit.vault.points import recoverability
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.recoverability import assess_recoverability
 from tests.support import html_checks
 from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 HOUR = timedelta(hours=1)

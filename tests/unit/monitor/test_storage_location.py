@@ -9,9 +9,9 @@ import pytest
 
 from drkit.common import state
 from drkit.common.config.model import Config
-from drkit.monitor.status_assessment import AT_RISK, NOTE, assess_status
-from drkit.monitor.status_facts import EscrowFacts, find_onsite_vaults, is_on_network
-from drkit.schedule.job_records import lock_name, read_scheduler_facts
+from drkit.service.monitor.status_assessment import AT_RISK, NOTE, assess_status
+from drkit.service.monitor.status_facts import EscrowFacts, find_onsite_vaults, is_on_network
+from drkit.service.schedule.job_records import lock_name, read_scheduler_facts
 from tests.support.builders import source
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, finding_keys, make_facts
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.points import archive_names
+from drkit.vault.points import archive_names
 
 _TEXT = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=150)
 _MOMENTS = st.datetimes(datetime(1000, 1, 1), datetime(9999, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - the bounds are naive by contract

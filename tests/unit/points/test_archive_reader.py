@@ -8,7 +8,7 @@ import io
 import pytest
 
 from drkit.common.errors import VerificationFailed
-from drkit.points.archive_reader import ChecksumReader
+from drkit.vault.points.archive_reader import ChecksumReader
 from tests.support.builders import source
 
 

@@ -9,8 +9,8 @@ import pytest
 from drkit.backup import sealing
 from drkit.common import state
 from drkit.common.errors import NoSuchPoint, VerificationFailed, WrongKey
-from drkit.points import catalog
-from drkit.points.descriptor import FAILED, OK, PARTIAL, Verification, encode_verification
+from drkit.vault.points import catalog
+from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, Verification, encode_verification
 from tests.support import builders
 from tests.support.builders import NOON
 from tests.support.vault.memory_vault import MemoryVault

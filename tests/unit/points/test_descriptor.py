@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.errors import BackupFailed, DrkitError, VerificationFailed, WrongKey
-from drkit.points.descriptor import (
+from drkit.vault.points.descriptor import (
     FAILED,
     OK,
     Descriptor,

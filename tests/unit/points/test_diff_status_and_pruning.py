@@ -8,8 +8,8 @@ from drkit.backup.prepare_vaults import orphaned_archives
 from drkit.backup.prune import deletion_order
 from drkit.common.config.model import Config
 from drkit.common.errors import VerificationFailed
-from drkit.points import diff, recoverability
-from drkit.points.catalog import Catalog
+from drkit.vault.points import diff, recoverability
+from drkit.vault.points.catalog import Catalog
 from drkit.vault.vault import Archive
 from tests.support.builders import NOON, descriptor, failed, point, point_id, source
 

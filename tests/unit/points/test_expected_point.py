@@ -8,8 +8,8 @@ import pytest
 
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import NoSuchPoint
-from drkit.points.descriptor import OK
-from drkit.points.missing_archives import RecordedArchives, explain_missing_archives, require_point
+from drkit.vault.points.descriptor import OK
+from drkit.vault.points.missing_archives import RecordedArchives, explain_missing_archives, require_point
 from tests.support.builders import NOON
 from tests.support.vault.vault_listings import Vaults
 

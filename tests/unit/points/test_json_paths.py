@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drkit.points import diff
+from drkit.vault.points import diff
 
 
 def test_list_items_are_addressed_by_name_or_index() -> None:

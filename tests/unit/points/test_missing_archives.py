@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from drkit.backup.prune import exclude_retained
 from drkit.common.config.sections import RetentionPolicy
-from drkit.points import retention
-from drkit.points.missing_archives import (
+from drkit.vault.points import retention
+from drkit.vault.points.missing_archives import (
     MISSING,
     REPLACED,
     ArchiveCheck,

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from drkit.backup.prune import future_points
 from drkit.common.config.sections import RetentionPolicy
-from drkit.points import retention
+from drkit.vault.points import retention
 from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 RULES = ("hourly", "daily", "weekly", "monthly", "yearly")

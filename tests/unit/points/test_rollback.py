@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 
-from drkit.points import accepted_losses
-from drkit.points.signing import decode_record, encode_record
+from drkit.vault.points import accepted_losses
+from drkit.vault.points.signing import decode_record, encode_record
 from drkit.vault.vault import VaultListing
 from tests.support.builders import signer, verifier
 

@@ -14,7 +14,7 @@ from drkit.cli.points import describe_state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.points.selection import (
+from drkit.vault.points.selection import (
     ExpectedSources,
     align_with_source,
     expected_sources_if_any,
@@ -25,7 +25,7 @@ from drkit.points.selection import (
 from tests.support.builders import NOON, failed, point, source
 
 if TYPE_CHECKING:
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 HOUR = timedelta(hours=1)

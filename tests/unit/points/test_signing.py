@@ -10,7 +10,7 @@ import pytest
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
-from drkit.points import signing
+from drkit.vault.points import signing
 from tests.support import builders
 
 if TYPE_CHECKING:

@@ -8,12 +8,18 @@ from typing import Any
 
 import pytest
 
-from drkit.backup.wal_recovery import require_architecture
 from drkit.common.config.loader import parse_config
 from drkit.common.errors import PreflightFailed
-from drkit.lab.rehearse import AttemptedWrite, account_for_writes
-from drkit.points.wal_archive import BaseBackup, WalRecord, expired_records, recovery_windows, resume_segment
-from drkit.postgres.replication import ServerProfile, WalMark
+from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
+from drkit.sources.postgres.wal.wal_archive import (
+    BaseBackup,
+    WalRecord,
+    expired_records,
+    recovery_windows,
+    resume_segment,
+)
+from drkit.sources.postgres.wal.wal_recovery import require_architecture
+from drkit_lab.rehearse import AttemptedWrite, account_for_writes
 
 SEGMENT = 16 * 1024**2
 SERVER = ServerProfile(major=17, architecture="vax", superuser="postgres", settings={})

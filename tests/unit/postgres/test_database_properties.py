@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from drkit.postgres.system_catalog import property_statements
+from drkit.sources.postgres.system_catalog import property_statements
 
 SEALED: dict[str, Any] = {
     "connection_limit": -1,

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
-from drkit.postgres.sql_session import RowTotals
+from drkit.sources.postgres.client.sql_session import RowTotals
+from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
 
 END = b"\\.\n\n\n"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.postgres.roles import created_roles, missing_role_statements, script_digest, split_statements
+from drkit.sources.postgres.roles import created_roles, missing_role_statements, script_digest, split_statements
 
 SCRIPT = r"""
 --

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import PreflightFailed
-from drkit.postgres.scratch import container
+from drkit.sources.postgres.scratch import container
 
 
 def test_docker_host_is_passed_as_an_argument() -> None:

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.postgres import fingerprints
-from drkit.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
+from drkit.sources.postgres import fingerprints
+from drkit.sources.postgres.table_digests import ScriptDigester, TableDigest, diff_digests
 
 SCRIPT = rb'''--
 -- PostgreSQL database dump

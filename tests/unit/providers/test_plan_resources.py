@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError
-from drkit.lab.hetzner_api.project_state import validate_labels
 from drkit.providers import naming
 from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
 from drkit.providers.provider import AGENT, SERVER, DesiredResources, DesiredServer, ServerFallback
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
-from drkit.restore.engine.step_graph import RestorePlan
-from drkit.restore.nodes.provision import resources_for_plan
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+from drkit.restore.provision import resources_for_plan
+from drkit.steps.step_graph import RestorePlan
+from drkit_lab.hetzner_api.project_state import validate_labels
 from tests.unit.restore.test_cluster_plan import reference
 
 _HOST = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")

@@ -12,8 +12,8 @@ from drkit.cluster.kube import api_errors
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
-from drkit.restore.objects.apply import ObjectsRefused, apply
-from drkit.restore.objects.object_selection import spool_objects
+from drkit.sources.objects.restore.apply import ObjectsRefused, apply
+from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.builders import NOON
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from drkit.cluster.kube.api import Object, Resource
-    from drkit.restore.objects.apply import ApplySummary
+    from drkit.sources.objects.restore.apply import ApplySummary
 
 
 SERVICES = resource("services", "Service")

@@ -11,8 +11,8 @@ import pytest
 
 from drkit.cluster import lease
 from drkit.common.errors import ClusterBusy
-from drkit.restore.nodes import cluster_api
-from drkit.restore.nodes.cluster_api import AdminApi
+from drkit.sources.k3s.restore import cluster_api
+from drkit.sources.k3s.restore.cluster_api import AdminApi
 from tests.support.kube.api_server import memory_api
 from tests.unit.drill.test_lease import LEASES, QUICK, lease_spec, put_foreign_lease, wait_until
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.manifests.restorable import skip_reason
-from drkit.restore.objects.object_selection import K3sComponents, managed_reason, parse_k3s_components
+from drkit.sources.objects.restorable import skip_reason
+from drkit.sources.objects.restore.object_selection import K3sComponents, managed_reason, parse_k3s_components
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
 
 if TYPE_CHECKING:

@@ -12,10 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.backup.datastore.detect import DatastoreType
 from drkit.common.errors import PreflightFailed
 from drkit.restore import fencing
-from drkit.restore.engine.step_graph import NodeDetails, RestorePlan, parse_plan, sort_steps
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import (
     ETCD,
@@ -30,9 +28,11 @@ from drkit.restore.plan.rebuild_spec import (
     VolumeSpec,
 )
 from drkit.restore.request import RestoreRequest
+from drkit.sources.k3s.datastore.detect import DatastoreType
+from drkit.steps.step_graph import NodeDetails, RestorePlan, parse_plan, sort_steps
 
 if TYPE_CHECKING:
-    from drkit.restore.engine.step_graph import Step
+    from drkit.steps.step_graph import Step
 
 
 FILES = ArchiveSpec("server-files/k3s-mgr", 5000)

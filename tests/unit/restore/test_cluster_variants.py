@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from drkit.providers import naming
-from drkit.restore.nodes import provision
-from drkit.restore.nodes.node_replacement import SKIP_FILE_CONTENT
+from drkit.restore import provision
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT
 from tests.support.restore.simulated_restore import (
     CONFIG,
     MANIFESTS_DIRECTORY,

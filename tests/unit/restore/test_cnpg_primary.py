@@ -10,8 +10,8 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable, PreflightFailed, RestoreFailed
-from drkit.restore.databases import target_database
-from drkit.restore.databases.target_database import PrimaryDestination
+from drkit.sources.postgres.restore import target_database
+from drkit.sources.postgres.restore.target_database import PrimaryDestination
 from tests.support.waiting import until
 from tests.unit.cluster.test_cnpg import MAIN, cluster, pod
 

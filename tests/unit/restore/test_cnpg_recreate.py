@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import PostgresCluster, volume_bytes
-from drkit.restore.databases import cnpg_recreate, cnpg_spec
-from drkit.restore.databases.cnpg_recreate import (
+from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
+from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
     build_record,
     find_dependents,
     plan_removal,
     recorded_replacement,
 )
-from drkit.restore.databases.cnpg_spec import (
+from drkit.sources.postgres.restore.cnpg_spec import (
     RESTORE_ID_ANNOTATION,
     ReplacementCluster,
     build_replacement,

@@ -9,19 +9,18 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from drkit.common.errors import TargetNotEmpty
-from drkit.postgres.connection import APPLICATION_NAME
-from drkit.postgres.database_access import CUSTOM_FORMAT
-from drkit.restore.databases import database_actions
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import DatabaseDetails, RestorePlan, Step
-from drkit.restore.plan import database_plan
 from drkit.restore.plan.cluster_plan import POD_PREFIX
+from drkit.sources.postgres.client.connection import APPLICATION_NAME
+from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
+from drkit.sources.postgres.restore import database_actions, database_plan
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import DatabaseDetails, RestorePlan, Step
 from tests.support.builders import source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.postgres.sql_session import Row
+    from drkit.sources.postgres.client.sql_session import Row
 
 
 DETAILS = {"dump_format": CUSTOM_FORMAT, "encoding": "UTF8", "versions": {"postgresql": "17.2", "extensions": {}}}

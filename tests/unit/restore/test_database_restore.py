@@ -16,17 +16,17 @@ from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase, Secret, Target, VaultConfig
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty, VaultUnreachable, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.points.archive_reader import stream_archive
-from drkit.points.catalog import Catalog
-from drkit.points.selection import RecoverySet, SelectedSource
-from drkit.postgres.connection import parse_dsn
 from drkit.restore import extract_files
-from drkit.restore.databases.database_actions import DatabaseRestore
-from drkit.restore.engine import journal
-from drkit.restore.engine.step_graph import RolesDetails
-from drkit.restore.plan import database_plan
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.request import RestoreRequest
+from drkit.sources.postgres.client.connection import parse_dsn
+from drkit.sources.postgres.restore import database_plan
+from drkit.sources.postgres.restore.database_actions import DatabaseRestore
+from drkit.steps import restore_journal as journal
+from drkit.steps.step_graph import RolesDetails
+from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.selection import RecoverySet, SelectedSource
 from tests.support.builders import NOON, failed, point, source, verifier
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.restore.engine.step_graph import RestorePlan
+    from drkit.steps.step_graph import RestorePlan
     from drkit.vault.vault import VaultReader
 
 

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.cluster.nodes import file_archive
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
 from drkit.restore.extract_files import confine_link, unpack_node_files
+from drkit.sources.k3s import file_archive
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,13 +9,13 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed, RestoreFailed
-from drkit.postgres.sql_session import StatementFailed
-from drkit.restore.databases import target_database
-from drkit.restore.databases.target_database import retry_on_failover
+from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.restore import target_database
+from drkit.sources.postgres.restore.target_database import retry_on_failover
 
 if TYPE_CHECKING:
     from drkit.common.errors import DrkitError
-    from drkit.postgres.database_access import DatabaseServer, RestoreDestination
+    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 
 
 @dataclass

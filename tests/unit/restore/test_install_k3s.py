@@ -9,11 +9,11 @@ import pytest
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.kube import kubeconfig
-from drkit.cluster.nodes.file_archive import NodeFile
 from drkit.common.errors import ConfigurationError
 from drkit.common.tar import EntryType, read_tar
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.restore_datastore import external_etcd_commands
+from drkit.sources.k3s.file_archive import NodeFile
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.restore_datastore import external_etcd_commands
 
 
 @pytest.mark.parametrize(

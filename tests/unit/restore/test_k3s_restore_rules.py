@@ -9,9 +9,9 @@ import pytest
 from drkit.cluster import k3s
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, PreflightFailed
-from drkit.restore.nodes import install_k3s
-from drkit.restore.nodes.node_replacement import OldNode
-from drkit.restore.objects.suspend_workloads import select_workloads
+from drkit.sources.k3s.restore import install_k3s
+from drkit.sources.k3s.restore.node_replacement import OldNode
+from drkit.sources.objects.restore.suspend_workloads import select_workloads
 from tests.unit.restore.test_rewrite_config import (
     AGENT,
     CONFIG,

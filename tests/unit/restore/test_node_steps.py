@@ -10,18 +10,18 @@ import pytest
 from drkit.cluster import k3s
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable
-from drkit.restore.engine.executor import StepCall
-from drkit.restore.engine.step_graph import PendingDataDetails, Step
-from drkit.restore.nodes.node_steps import NodeSteps
-from drkit.restore.nodes.stale_objects import NODES
 from drkit.restore.plan.cluster_plan import REMOVE_STALE_OBJECTS
+from drkit.sources.k3s.restore.node_steps import NodeSteps
+from drkit.sources.k3s.restore.stale_objects import NODES
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import PendingDataDetails, Step
 from tests.support.kube.api_server import memory_api
 
 
 def test_retried_step_restarts_k3s_in_case_the_server_rebooted(monkeypatch: pytest.MonkeyPatch) -> None:
     """k3s does not start at boot until the cluster is fully restored."""
     started: list[str] = []
-    monkeypatch.setattr("drkit.restore.nodes.node_steps.start_api_only", lambda node, _: started.append(node))
+    monkeypatch.setattr("drkit.sources.k3s.restore.node_steps.start_api_only", lambda node, _: started.append(node))
 
     def unreachable(_: StepCall) -> NoReturn:
         raise KubeUnreachable("no response")

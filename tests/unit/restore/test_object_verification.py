@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cluster.manifests import restorable
-from drkit.restore.objects.difference_rules import FIELD_RULES, ObjectPair, explain_difference
-from drkit.restore.objects.isolation import RehearsalFilter, rename_in_objects
-from drkit.restore.objects.object_selection import K3sComponents, spool_objects
-from drkit.restore.objects.object_verification import (
+from drkit.sources.objects import restorable
+from drkit.sources.objects.restore.difference_rules import FIELD_RULES, ObjectPair, explain_difference
+from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
+from drkit.sources.objects.restore.object_selection import K3sComponents, spool_objects
+from drkit.sources.objects.restore.object_verification import (
     CLUSTER_MANAGED,
     EXPIRED,
     REQUESTED,

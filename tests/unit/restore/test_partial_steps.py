@@ -12,17 +12,17 @@ import pytest
 from drkit.common.clock import SystemClock
 from drkit.common.errors import RestoreFailed
 from drkit.common.progress import PlainReporter
-from drkit.restore.engine import journal
-from drkit.restore.engine.attempt import execute_plan
-from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall
-from drkit.restore.engine.report_output import report_path, save_report
-from drkit.restore.engine.restore_report import COMPARED, DIFFERING_OBJECTS, ROW_COUNTS, TABLE_CHECKSUMS
-from drkit.restore.engine.step_graph import RestorePlan, Step, parse_plan
+from drkit.restore.attempt import execute_plan
+from drkit.restore.report_output import report_path, save_report
+from drkit.restore.restore_report import COMPARED, DIFFERING_OBJECTS, ROW_COUNTS, TABLE_CHECKSUMS
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import ConcurrencyGroup, StepAction, StepCall
+from drkit.steps.step_graph import RestorePlan, Step, parse_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.restore.restore_report import RestoreReport
 
     StepResult = dict[str, Any] | None
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from drkit.restore.engine import attempt
-from drkit.restore.engine.journal import DESTROYED, DONE, FINISHED, REMOVED, STARTED, Journal, RestoreHistory
+from drkit.restore import attempt
+from drkit.steps.restore_journal import DESTROYED, DONE, FINISHED, REMOVED, STARTED, Journal, RestoreHistory
 
 
 def previous_restore(

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from drkit.restore.objects.isolation import (
+from drkit.service.cronjobs.cronjob_objects import labels as job_labels
+from drkit.sources.objects.restore.isolation import (
     EXPIRES_LABEL,
     REHEARSAL_LABEL,
     RehearsalFilter,
@@ -17,9 +18,8 @@ from drkit.restore.objects.isolation import (
     find_backup_secrets,
     namespace_labels,
 )
-from drkit.restore.objects.object_steps import NamespaceLabelTransform, SuspendTransform
-from drkit.restore.objects.suspend_workloads import apply_merge_patch, object_identity, resume_patch
-from drkit.schedule.cronjob_objects import labels as job_labels
+from drkit.sources.objects.restore.object_steps import NamespaceLabelTransform, SuspendTransform
+from drkit.sources.objects.restore.suspend_workloads import apply_merge_patch, object_identity, resume_patch
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ADMIT = RehearsalFilter()

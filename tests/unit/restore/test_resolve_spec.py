@@ -12,18 +12,18 @@ from hypothesis import strategies as st
 
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
-from drkit.restore.engine.step_graph import RestorePlan
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, PARTIAL, BackupContents, assign_old_nodes
 from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
+from drkit.steps.step_graph import RestorePlan
 from tests.support.builders import source
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from drkit.points.descriptor import SourceEntry
     from drkit.restore.plan.resolve_spec import ResolvedRebuild
+    from drkit.vault.points.descriptor import SourceEntry
 
 
 CONTROL_PLANE = {"node-role.kubernetes.io/control-plane": "true"}

@@ -27,17 +27,18 @@ from drkit.common.errors import (
     VerificationFailed,
 )
 from drkit.common.progress import PlainReporter
-from drkit.restore.engine import executor, journal, step_graph
-from drkit.restore.engine.attempt import execute_plan, running_restores
-from drkit.restore.engine.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
-from drkit.restore.engine.report_output import save_report
-from drkit.restore.engine.restore_report import find_critical_path
-from drkit.restore.engine.step_graph import DatabaseDetails, PlannedSource, RestorePlan, Step, StepDetails
+from drkit.restore.attempt import execute_plan, running_restores
+from drkit.restore.report_output import save_report
+from drkit.restore.restore_report import find_critical_path
+from drkit.steps import executor, step_graph
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
+from drkit.steps.step_graph import DatabaseDetails, PlannedSource, RestorePlan, Step, StepDetails
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.restore.restore_report import RestoreReport
 
     Run = Callable[[StepCall], Mapping[str, Any] | None]
 

@@ -16,13 +16,14 @@ from hypothesis import strategies as st
 
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.html import GAP_WIDTH, TimeAxis
-from drkit.monitor.status_facts import read_latest_restores
-from drkit.restore.engine import journal, report_output, restore_report
-from drkit.restore.engine.executor import ConcurrencyGroup
-from drkit.restore.engine.restore_report import AttemptReport, DurationSample
-from drkit.restore.engine.step_graph import PlannedSource, RestorePlan, Step, StepDetails
+from drkit.restore import report_output, restore_report
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
+from drkit.restore.restore_report import AttemptReport, DurationSample
+from drkit.service.monitor.status_facts import read_latest_restores
+from drkit.steps import restore_journal as journal
+from drkit.steps.executor import ConcurrencyGroup
+from drkit.steps.step_graph import PlannedSource, RestorePlan, Step, StepDetails
 from tests.support import html_checks
 from tests.support.builders import NOON
 from tests.unit.restore.test_cluster_plan import reference
@@ -30,7 +31,7 @@ from tests.unit.restore.test_cluster_plan import reference
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from drkit.restore.engine.restore_report import RestoreReport
+    from drkit.restore.restore_report import RestoreReport
 
 
 EVIL = "load <script>alert(1)</script>&\x1b[2J"

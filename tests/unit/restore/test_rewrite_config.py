@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from drkit.backup.datastore.detect import bootstrap_key_for
 from drkit.cluster import k3s
-from drkit.cluster.nodes.file_archive import NodeFile
 from drkit.common.errors import WrongKey
-from drkit.restore.nodes.config_editor import K3sConfigEditor, parse_flags
-from drkit.restore.nodes.node_replacement import (
+from drkit.sources.k3s.datastore.detect import bootstrap_key_for
+from drkit.sources.k3s.file_archive import NodeFile
+from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, parse_flags
+from drkit.sources.k3s.restore.node_replacement import (
     SKIP_FILE_CONTENT,
     NewNode,
     OldNode,
@@ -23,7 +23,7 @@ from drkit.restore.nodes.node_replacement import (
     find_cluster_token,
     find_old_node,
 )
-from drkit.restore.nodes.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 
 TOKEN = "K10" + "a" * 64 + "::server:of-the-cluster"
 CONFIG = "/etc/rancher/k3s/config.yaml"

@@ -10,12 +10,16 @@ import pytest
 
 from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.providers.provider import HEALTHY, UNHEALTHY, OldServerStatus, ProvisionedServer, TargetHealth
-from drkit.restore import old_cluster
-from drkit.restore.nodes import provision
-from drkit.restore.nodes.node_replacement import NewNode
-from drkit.restore.nodes.provision import build_new_node
-from drkit.restore.nodes.server_access import read_public_key, server_from_result, server_to_result, target_ssh_settings
+from drkit.restore import old_cluster, provision
+from drkit.restore.provision import build_new_node
 from drkit.restore.traffic_cutover import unhealthy_targets
+from drkit.sources.k3s.restore.node_replacement import NewNode
+from drkit.sources.k3s.restore.server_access import (
+    read_public_key,
+    server_from_result,
+    server_to_result,
+    target_ssh_settings,
+)
 
 HETZNER = {
     "interfaces": [

@@ -9,17 +9,17 @@ import pytest
 
 from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.postgres import fingerprints
-from drkit.postgres.connection import APPLICATION_NAME
-from drkit.restore.databases import load_and_verify
-from drkit.restore.databases.staging_database import rename_staging, staging_name
-from drkit.restore.databases.target_database import TargetDatabase
+from drkit.sources.postgres import fingerprints
+from drkit.sources.postgres.client.connection import APPLICATION_NAME
+from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore.staging_database import rename_staging, staging_name
+from drkit.sources.postgres.restore.target_database import TargetDatabase
 from tests.support.builders import source
 
 if TYPE_CHECKING:
-    from drkit.postgres.database_access import DatabaseServer, RestoreDestination
-    from drkit.postgres.sql_session import Row, SqlSession
-    from drkit.restore.databases.load_and_verify import DumpOrigin
+    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+    from drkit.sources.postgres.client.sql_session import Row, SqlSession
+    from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 
 
 SHOP = "shop"

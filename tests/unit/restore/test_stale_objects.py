@@ -11,11 +11,11 @@ import pytest
 
 from drkit.cluster.kube.api import perform_operation
 from drkit.cluster.kube.client import connect
-from drkit.cluster.volume_claims import UncoveredVolume
 from drkit.common.errors import RestoreFailed
-from drkit.restore.nodes import cluster_api, stale_objects
-from drkit.restore.nodes.stale_objects import CleanupRequest, plan_cleanup
-from drkit.restore.objects.suspend_workloads import SUSPENDED_ANNOTATION
+from drkit.sources.k3s.restore import cluster_api, stale_objects
+from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
+from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
+from drkit.sources.volumes.volume_claims import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
 
 if TYPE_CHECKING:

@@ -10,8 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drkit.restore.objects import suspend_workloads
-from drkit.restore.objects.suspend_workloads import DatabaseReferences, find_database_clients, find_database_references
+from drkit.sources.objects.restore import suspend_workloads
+from drkit.sources.objects.restore.suspend_workloads import (
+    DatabaseReferences,
+    find_database_clients,
+    find_database_references,
+)
 
 if TYPE_CHECKING:
     from drkit.cluster.kube.api import Object

@@ -5,12 +5,12 @@ from __future__ import annotations
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.common.progress import PlainReporter
-from drkit.points.archive_names import slug
-from drkit.restore.engine import journal
-from drkit.restore.engine.step_graph import RestorePlan, Step
 from drkit.restore.plan.cluster_plan import PROVISION
 from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_all
+from drkit.steps import restore_journal as journal
+from drkit.steps.step_graph import RestorePlan, Step
+from drkit.vault.points.archive_names import slug
 from tests.support.builders import NOON
 
 

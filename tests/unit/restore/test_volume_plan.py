@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from drkit.cluster.volume_claims import NetworkVolume
 from drkit.common.errors import PreflightFailed, UsageError
 from drkit.providers.provider import ProviderVolume
-from drkit.restore.engine.executor import ready_steps
-from drkit.restore.engine.step_graph import PendingDataDetails, RestorePlan, ResumeDetails, parse_plan
-from drkit.restore.nodes.provision import resources_for_plan
-from drkit.restore.objects.suspend_workloads import find_database_clients, find_database_references
 from drkit.restore.plan.cluster_plan import build_cluster_steps
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+from drkit.restore.provision import resources_for_plan
+from drkit.sources.objects.restore.suspend_workloads import find_database_clients, find_database_references
+from drkit.sources.volumes.volume_claims import NetworkVolume
+from drkit.steps.executor import ready_steps
+from drkit.steps.step_graph import PendingDataDetails, RestorePlan, ResumeDetails, parse_plan
 from tests.support.builders import source
 from tests.unit.restore.test_resolve_spec import (
     MAIN,

@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from drkit.common.config.loader import load_config
-from drkit.schedule.cronjob_objects import USER
-from drkit.schedule.cronjob_plan import COMPONENTS, first_skipped_time
-from drkit.schedule.jobs import CronSchedule
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.cronjob_objects import USER
+from drkit.service.cronjobs.cronjob_plan import COMPONENTS, first_skipped_time
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.service.schedule.jobs import CronSchedule
 from tests.support.builders import NOON
 from tests.support.schedule.cronjobs_tree import (
     ALL_JOBS,

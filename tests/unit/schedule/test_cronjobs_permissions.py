@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cli.checks import cluster_checks
-from drkit.cli.checks.cluster_checks import ApiPermission
-from drkit.schedule.cronjob_plan import COMPONENTS
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.cronjob_plan import COMPONENTS
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.setup.checks import cluster_checks
+from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support.kube.api_permissions import covers
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 from tests.unit.cluster.test_rbac import PROXIES
 
 if TYPE_CHECKING:
-    from drkit.schedule.kustomize import KustomizeTree
+    from drkit.service.cronjobs.kustomize import KustomizeTree
 
 
 READ_VERBS = {"get", "list", "watch"}

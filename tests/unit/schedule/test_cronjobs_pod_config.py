@@ -10,9 +10,9 @@ import yaml
 
 from drkit.common.config.loader import load_config
 from drkit.common.config.model import Config
-from drkit.schedule.cronjob_config import SECRETS_DIR
-from drkit.schedule.jobs import configured_jobs, find_job
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.service.schedule.jobs import configured_jobs, find_job
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, config_document, of_kind
 
 if TYPE_CHECKING:

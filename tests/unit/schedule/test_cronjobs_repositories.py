@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
-from drkit.schedule.jobs import configured_jobs
-from drkit.schedule.kustomize import render_tree
+from drkit.service.cronjobs.kustomize import render_tree
+from drkit.service.schedule.jobs import configured_jobs
 from tests.support.schedule.cronjobs_tree import config, config_document, granted_permissions, of_kind
 
 if TYPE_CHECKING:

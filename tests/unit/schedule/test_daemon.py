@@ -18,9 +18,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from drkit.common.errors import SchedulerLocked
-from drkit.monitor.job_events import JobHealth, JobOutcome
-from drkit.schedule.daemon import Daemon
-from drkit.schedule.job_runner import JobRunner
+from drkit.service.monitor.job_events import JobHealth, JobOutcome
+from drkit.service.schedule.daemon import Daemon
+from drkit.service.schedule.job_runner import JobRunner
 from tests.support import ROOT
 from tests.support.resource_usage import current_usage
 from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
@@ -29,8 +29,8 @@ from tests.support.waiting import until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from drkit.monitor.job_events import JobEvent
-    from drkit.schedule.job_runner import SchedulerContext
+    from drkit.service.monitor.job_events import JobEvent
+    from drkit.service.schedule.job_runner import SchedulerContext
 
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -279,7 +279,7 @@ def test_second_scheduler_is_refused(harness: SchedulerHarness) -> None:
 _HOLDER = """
 import sys
 from drkit.common import state
-from drkit.schedule.job_records import lock_name
+from drkit.service.schedule.job_records import lock_name
 with state.exclusive_lock(lock_name("shop"), "drkit schedule run", 0, RuntimeError, print):
     print("holding", flush=True)
     sys.stdin.read()
@@ -290,7 +290,7 @@ def test_job_running_in_another_process_is_not_reported_as_dead(
     harness: SchedulerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens when a pod is started manually while the CronJob's pod is running."""
-    monkeypatch.setattr("drkit.schedule.job_runner._LOCK_SECONDS", 0.0)
+    monkeypatch.setattr("drkit.service.schedule.job_runner._LOCK_SECONDS", 0.0)
     ready, release = harness.path / "ready", harness.path / "go"
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(JobRunner(job("wait", str(ready), str(release)), harness.shared()).run_now)

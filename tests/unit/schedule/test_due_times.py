@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.common.config.time_formats import validate_cron
-from drkit.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_handled_until, due_since, next_due_time
+from drkit.service.schedule.jobs import CLOCK_CORRECTION, CronSchedule, clamp_handled_until, due_since, next_due_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
 MOMENTS = st.datetimes(datetime(2020, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - bounds

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from drkit.monitor.job_events import JobOutcome
-from drkit.schedule.job_process import JobProcessResult, run_job_process
+from drkit.service.monitor.job_events import JobOutcome
+from drkit.service.schedule.job_process import JobProcessResult, run_job_process
 from tests.support.processes import command_line, descendants, is_alive
 from tests.support.schedule.scheduler_harness import PROGRAM
 from tests.support.waiting import until

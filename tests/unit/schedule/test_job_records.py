@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from drkit.monitor.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
-from drkit.schedule import job_records, job_runner
-from drkit.schedule.job_process import MAX_SUMMARY_LENGTH, summarize_run
-from drkit.schedule.job_records import FinishedRun, JobRecord, ScheduleView
-from drkit.schedule.jobs import CronSchedule, DueRun, ScheduledJob
+from drkit.service.monitor.job_events import BACKUP, DRILLS, JobChange, JobHealth, JobOutcome
+from drkit.service.schedule import job_records, job_runner
+from drkit.service.schedule.job_process import MAX_SUMMARY_LENGTH, summarize_run
+from drkit.service.schedule.job_records import FinishedRun, JobRecord, ScheduleView
+from drkit.service.schedule.jobs import CronSchedule, DueRun, ScheduledJob
 
 NIGHTLY = CronSchedule("0 3 * * *")
 JOB = ScheduledJob("backup/cluster", BACKUP, NIGHTLY, 60.0, (), frozenset({"cluster"}))

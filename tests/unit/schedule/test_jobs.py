@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
-from drkit.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
+from drkit.service.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,9 +10,9 @@ from pydantic import ValidationError
 
 from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, SchedulerLocked
-from drkit.monitor.job_events import JobChange, JobOutcome
-from drkit.schedule import daemon
-from drkit.schedule.job_process import MetricsPublisher, metrics_arguments
+from drkit.service.monitor.job_events import JobChange, JobOutcome
+from drkit.service.schedule import daemon
+from drkit.service.schedule.job_process import MetricsPublisher, metrics_arguments
 from tests.support.schedule.scheduler_harness import PROGRAM, RecordingLog
 from tests.unit.monitor.test_notify import event
 

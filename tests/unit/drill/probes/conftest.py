@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS, TABLE
-from drkit.lab import postgres
-from drkit.lab.workload.artifacts import generate_certificate
-from drkit.postgres.programs import unprivileged_user
+from drkit.sources.postgres.client.programs import unprivileged_user
+from drkit_lab import postgres
+from drkit_lab.workload.artifacts import generate_certificate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 TLS_NAME = "primary.test"

@@ -26,7 +26,7 @@ from drkit.drill.resolved_scenario import (
     Injection,
     Probe,
 )
-from drkit.postgres.database_access import NetworkDatabase
+from drkit.sources.postgres.client.database_access import NetworkDatabase
 from tests.support.postgres.standby import standby
 from tests.support.tcp_proxy import cutting_proxy
 from tests.unit.drill.probes.test_prober import read_results, until
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 RUN = "20261122T024500Z-detectors"

@@ -30,7 +30,7 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
 from drkit.drill.record import FAILED, OK, UNKNOWN
-from drkit.lab.workload.artifacts import generate_certificate
+from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import ERROR, SILENT, TRUNCATED, Target
 from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.cluster.kube.api import KubeClient
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 MAIN = PostgresCluster("postgres", "main-db")

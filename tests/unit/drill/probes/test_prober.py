@@ -30,7 +30,7 @@ from tests.support.processes import command_line, environment, is_alive
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 until = partial(waiting.until, every=0.05)  # most conditions parse the whole record

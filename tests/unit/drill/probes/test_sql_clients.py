@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.drill.record import ProbeResult
-    from drkit.lab.postgres import LabPostgres
+    from drkit_lab.postgres import LabPostgres
 
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)

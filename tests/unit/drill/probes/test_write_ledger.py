@@ -12,9 +12,9 @@ from drkit.common.errors import SourceFailed
 from drkit.drill import preconditions
 from drkit.drill.probes.probe_database import DATABASE, TABLE, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
-from drkit.postgres.connection import Dsn
-from drkit.postgres.database_access import NetworkDatabase
-from drkit.postgres.pod_access import PodDatabase
+from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.pod_access import PodDatabase
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.standby import standby
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from drkit.drill.probes.probe_database import InstanceAccess
-    from drkit.lab.postgres import LabPostgres
-    from drkit.postgres.sql_session import ManagedSession
+    from drkit.sources.postgres.client.sql_session import ManagedSession
+    from drkit_lab.postgres import LabPostgres
 
 
 ROW = f"insert into {TABLE} (run, probe, number) values ('run', 'w', %s)"

@@ -30,8 +30,8 @@ from drkit.drill.preconditions import (
 )
 from drkit.drill.refusals import BackupAge, EtcdMemberHealth, Preconditions, find_refusals
 from drkit.drill.resolved_scenario import Drill, Injection
-from drkit.points.catalog import Catalog
-from drkit.restore.objects.suspend_workloads import suspend
+from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.vault.points.catalog import Catalog
 from tests.support.builders import NOON, failed, point, source
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from drkit.cluster.kube.api import Object
     from drkit.cluster.nodes.node import Node
-    from drkit.points.point import Point
+    from drkit.vault.points.point import Point
 
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from drkit.cli.checks import cluster_checks
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import ProviderFailed
@@ -18,6 +17,7 @@ from drkit.drill import cluster_watcher, record
 from drkit.drill.cluster_watcher import WATCHED_KINDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
 from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
+from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.waiting import until
 

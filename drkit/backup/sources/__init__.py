@@ -1,1 +1,0 @@
-"""Backup sources, one kind per module."""

@@ -1,1 +1,0 @@
-"""Helpers of ``drkit init``: discover the cluster and write a commented ``drkit.yaml``."""

@@ -1,1 +1,0 @@
-"""Export a cluster's objects, and read, compare and order such exports."""

@@ -1,1 +1,0 @@
-"""PostgreSQL connections, dumps, loads, fingerprints and scratch servers."""

@@ -1,1 +1,0 @@
-"""The engine that executes a plan: parallel steps, a journal for resuming, and a report."""

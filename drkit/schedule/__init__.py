@@ -1,1 +1,0 @@
-"""Unattended operation: the scheduler, its systemd unit, and Kubernetes CronJobs."""

@@ -1,0 +1,1 @@
+"""Unattended operation: scheduled jobs, status, metrics and notifications."""

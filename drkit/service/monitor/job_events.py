@@ -1,0 +1,137 @@
+"""The events that the scheduler sends to notifiers when a job finishes or misses a run."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, Protocol
+
+from drkit.common.clock import format_timestamp
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from drkit.vault.points.retention import ShrinkageNotice
+
+
+BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
+    "backup",
+    "verify",
+    "verify-deep",
+    "prune",
+    "harden",
+    "reap",
+    "check",
+    "drills",
+    "rehearsal",
+    "wal-lag",
+)
+
+
+class JobOutcome(StrEnum):
+    """How a run ended."""
+
+    DONE = "done"
+    """Exit code 0."""
+    FAILED = "failed"
+    """Any other exit code, or killed by another process."""
+    TIMED_OUT = "timed-out"
+    """Terminated at its time limit."""
+    INTERRUPTED = "interrupted"
+    """The scheduler was stopped. The run cleaned up and is repeated when the scheduler restarts."""
+    CRASHED = "crashed"
+    """The scheduler or the machine died during the run."""
+
+
+class JobHealth(StrEnum):
+    """The status of a job after its last run, ignoring interrupted runs."""
+
+    UNKNOWN = "unknown"
+    OK = "ok"
+    FAILING = "failing"
+
+
+class JobChange(StrEnum):
+    """How an event changes the status of a job."""
+
+    SUCCESS = "success"
+    FAILURE = "failure"
+    """The first of consecutive failures."""
+    STILL_FAILING = "still-failing"
+    RECOVERY = "recovery"
+    MISSED = "missed"
+    """Due runs did not start, for example while the machine was off. One run replaces all of them."""
+    INTERRUPTED = "interrupted"
+    """Stopped with the scheduler. The status is unchanged."""
+
+
+@dataclass(frozen=True)
+class JobEvent:
+    """A finished or missed run of a job.
+
+    Attributes:
+        job: the job's name, such as ``backup/databases``.
+        kind: the job's kind, such as ``backup``.
+        outcome: None for ``MISSED``, which is sent before the catch-up run.
+        due: the scheduled time; the latest one if several were missed.
+        started: None for ``MISSED``.
+        ended: for ``MISSED``, when it was noticed.
+        exit_code: see ``drkit.common.errors.EXIT_CODES``; negative for a signal.
+        summary: one line without secrets.
+        failures: the number of consecutive failures, including this run.
+        last_success: the end of the last successful run, which may be this one.
+        shrinkage: the unaccepted losses that a backup reported.
+    """
+
+    cluster: str
+    job: str
+    kind: str
+    change: JobChange
+    outcome: JobOutcome | None
+    health_before: JobHealth
+    health_after: JobHealth
+    due: datetime
+    started: datetime | None
+    ended: datetime
+    exit_code: int | None
+    summary: str
+    failures: int = 0
+    missed: int = 0
+    last_success: datetime | None = None
+    shrinkage: tuple[ShrinkageNotice, ...] = ()
+
+    @property
+    def needs_attention(self) -> bool:
+        return self.change in (JobChange.FAILURE, JobChange.STILL_FAILING, JobChange.MISSED)
+
+    def as_json(self) -> dict[str, Any]:
+        times = {name: getattr(self, name) for name in ("due", "started", "ended", "last_success")}
+        return {
+            **asdict(self),
+            **{name: None if time is None else format_timestamp(time) for name, time in times.items()},
+        }
+
+
+class JobListener(Protocol):
+    """Receives events in the job's thread, after the result is saved. Exceptions are only logged.
+
+    A listener must enforce its own timeout, because the job cannot run again until it returns.
+    """
+
+    def __call__(self, event: JobEvent, /) -> None: ...
+
+
+def classify_change(outcome: JobOutcome, previous: JobHealth) -> JobChange:
+    """Return how a run's outcome changes the status of its job."""
+    if outcome is JobOutcome.INTERRUPTED:
+        return JobChange.INTERRUPTED
+    if outcome is JobOutcome.DONE:
+        return JobChange.RECOVERY if previous is JobHealth.FAILING else JobChange.SUCCESS
+    return JobChange.STILL_FAILING if previous is JobHealth.FAILING else JobChange.FAILURE
+
+
+def health_after(outcome: JobOutcome, previous: JobHealth) -> JobHealth:
+    """Return the status of a job after a run."""
+    if outcome is JobOutcome.INTERRUPTED:
+        return previous
+    return JobHealth.OK if outcome is JobOutcome.DONE else JobHealth.FAILING

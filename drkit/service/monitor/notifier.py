@@ -1,0 +1,421 @@
+"""Delivery of notifications through Apprise and of pings over HTTP, with a queue for undelivered alerts.
+
+URLs contain tokens, so they never appear in error messages.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Literal
+from urllib.parse import urlsplit, urlunsplit
+from uuid import uuid4
+
+import urllib3
+from pydantic import TypeAdapter, ValidationError
+
+from drkit.cluster.kube import fields
+from drkit.common import process, state
+from drkit.common.clock import format_timestamp
+from drkit.common.config import secrets
+from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
+from drkit.common.redaction import mask, register_secret
+from drkit.service.monitor import alerts
+from drkit.service.monitor.alerts import (
+    Alert,
+    Notification,
+    SentAlert,
+    compose_notification,
+    record_sent,
+    sanitize_line,
+    select_changes,
+)
+from drkit.service.monitor.job_events import JobChange
+from drkit.vault.points.archive_names import slug
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from pathlib import Path
+
+    import apprise
+
+    from drkit.common.clock import Clock
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Reporter
+    from drkit.service.monitor.alerts import SentAlerts
+    from drkit.service.monitor.job_events import JobEvent
+    from drkit.service.monitor.status_assessment import StatusAssessment
+
+
+PingSignal = Literal["start", "success", "fail"]
+_TIMEOUT_SECONDS = 10.0
+_ATTEMPTS = 3
+_PAUSE_SECONDS = 1.0
+_MIN_TOKEN_LENGTH = 16
+"""Shorter URL components are ordinary words, such as ``services``."""
+_SUFFIXES: dict[PingSignal, str] = {"start": "/start", "success": "", "fail": "/fail"}
+_FIRST_ERROR_STATUS = 300
+"""Redirects are not followed: they indicate a wrong URL."""
+
+_MAX_FILE_BYTES = 4 * 1024 * 1024
+
+_LOCK_WAIT_SECONDS = 60.0
+_PING_SIGNALS: dict[JobChange, PingSignal] = {
+    JobChange.SUCCESS: "success",
+    JobChange.RECOVERY: "success",
+    JobChange.FAILURE: "fail",
+    JobChange.STILL_FAILING: "fail",
+}
+
+
+class AppriseServices:
+    """Notification services, configured by Apprise URLs.
+
+    Raises:
+        ConfigurationError: Apprise is not installed or does not support a URL.
+    """
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        try:
+            import apprise  # noqa: PLC0415 - optional and slow to import
+        except ImportError as error:
+            raise ConfigurationError(
+                "notify.urls: messages are sent through Apprise, which is not installed",
+                "pip install 'drkit[notify]', or use only notify.ping",
+            ) from error
+        # Apprise logs messages and URLs, even if logging is not configured.
+        logger = logging.getLogger("apprise")
+        logger.handlers = [logging.NullHandler()]
+        logger.propagate = False
+        self._services: list[apprise.Apprise] = []
+        asset = apprise.AppriseAsset(app_id="drkit", app_desc="drkit", app_url="")
+        self._kinds: dict[str, apprise.NotifyType] = {
+            "failure": apprise.NotifyType.FAILURE,
+            "missed": apprise.NotifyType.WARNING,
+            "recovery": apprise.NotifyType.SUCCESS,
+        }
+        for number, url in enumerate(urls):
+            service = apprise.Apprise(asset=asset)
+            if not service.add(url):
+                raise ConfigurationError(
+                    f"notify.urls.{number}: not a valid Apprise URL",
+                    "see the Apprise documentation for the URL format of your service",
+                )
+            self._services.append(service)
+
+    def send(self, message: Notification) -> list[str]:
+        """Send to all services, with retries. Return an error message for each service that failed."""
+        failed = [number for number, service in enumerate(self._services) if not self._deliver(service, message)]
+        for attempt in range(1, _ATTEMPTS):
+            if failed:
+                process.pause(_PAUSE_SECONDS * attempt)
+                failed = [number for number in failed if not self._deliver(self._services[number], message)]
+        return [f"notify.urls.{number}: delivery failed" for number in failed]
+
+    def _deliver(self, service: apprise.Apprise, message: Notification) -> bool:
+        import apprise  # noqa: PLC0415 - see __init__
+
+        return bool(
+            service.notify(
+                body=message.body,
+                title=message.title,
+                notify_type=self._kinds[message.kind],
+                body_format=apprise.NotifyFormat.TEXT,
+            )
+        )
+
+    def __len__(self) -> int:
+        return len(self._services)
+
+
+class PingClient:
+    """A client for dead man's switches, which raise an alarm when success pings stop arriving."""
+
+    def __init__(self) -> None:
+        retries = urllib3.Retry(
+            total=_ATTEMPTS - 1,
+            backoff_factor=0.5,
+            status_forcelist={429, 500, 502, 503, 504},
+            allowed_methods=None,
+            raise_on_status=False,
+            respect_retry_after_header=False,
+        )
+        self._pool = urllib3.PoolManager(timeout=_TIMEOUT_SECONDS, retries=retries)
+
+    def ping(self, url: str, signal: PingSignal, body: str = "") -> str:
+        """Signal the start, success or failure of a job. Return an error message, or an empty string.
+
+        Args:
+            url: a healthchecks.io-style URL; ``/start`` or ``/fail`` is appended to its path.
+        """
+        parts = urlsplit(url)
+        address = urlunsplit(parts._replace(path=parts.path.rstrip("/") + _SUFFIXES[signal]))
+        try:
+            response = self._pool.request("POST", address, body=mask(body).encode(), redirect=False)
+        except (urllib3.exceptions.HTTPError, ValueError) as error:
+            return f"no response ({type(error).__name__})"
+        return f"ping failed with HTTP {response.status}" if response.status >= _FIRST_ERROR_STATUS else ""
+
+
+def register_url_secrets(url: str) -> str:
+    """Register the URL components that may be tokens for masking, and return the URL."""
+    parts = urlsplit(url)
+    for part in (parts.password, parts.username, parts.path.strip("/"), *parts.path.split("/"), parts.query):
+        if part and len(part) >= _MIN_TOKEN_LENGTH:
+            register_secret(part)
+    return url
+
+
+@dataclass(frozen=True)
+class UndeliveredAlerts:
+    """Queued alerts. They are sent with the next job event, even if they are resolved by then.
+
+    Attributes:
+        alerts: the latest version of each alert, by key.
+        first_seen: the first occurrence of each alert, including resolved alerts.
+    """
+
+    alerts: dict[str, Alert] = field(default_factory=dict)
+    first_seen: SentAlerts = field(default_factory=dict)
+    files: tuple[Path, ...] = ()
+
+    def merge(
+        self, sent: SentAlerts, alerts: Iterable[Alert], resolved_keys: Iterable[str], *, notify_recovery: bool
+    ) -> tuple[SentAlerts, list[Alert], tuple[str, ...]]:
+        """Merge the queue into the reported alerts, active alerts and resolved keys, for ``select_changes``.
+
+        A queued alert that has ended is reported as resolved. If recovery notifications are disabled, it is reported as
+        the original alert.
+        """
+        active, ended_keys = list(alerts), set(resolved_keys)
+        active_keys = {alert.key for alert in active}
+        resolved = {key: entry for key, entry in self.first_seen.items() if key in ended_keys or key not in self.alerts}
+        resolved = {key: entry for key, entry in resolved.items() if key not in active_keys and notify_recovery}
+        active += [alert for key, alert in self.alerts.items() if key not in active_keys and key not in resolved]
+        return {**resolved, **sent}, active, tuple({*ended_keys, *resolved} - {alert.key for alert in active})
+
+
+@dataclass(frozen=True)
+class _QueueEntry:
+    active: tuple[Alert, ...]
+    first_seen: dict[str, SentAlert]
+    at: str
+
+
+_QUEUE_ENTRY = TypeAdapter(_QueueEntry)
+
+
+def read_undelivered(directory: Path) -> UndeliveredAlerts:
+    """Read the queue. Unreadable files are skipped, and later deleted with the others."""
+    files = tuple(sorted(directory.glob("*.json"), key=lambda path: path.name))
+    queued = UndeliveredAlerts(files=files)
+    for path in files:
+        try:
+            if path.stat().st_size > _MAX_FILE_BYTES:
+                continue
+            entry = _QUEUE_ENTRY.validate_json(path.read_bytes())
+        except (OSError, ValidationError):
+            continue
+        for key, first in entry.first_seen.items():
+            queued.first_seen.setdefault(key, first)
+        for alert in entry.active:
+            queued.alerts[alert.key] = alert
+            queued.first_seen.setdefault(alert.key, SentAlert(alert.text, entry.at, entry.at))
+    return queued
+
+
+def queue_undelivered(
+    directory: Path, alerts: Iterable[Alert], first_seen: Mapping[str, SentAlert], timestamp: str
+) -> None:
+    """Add active and resolved alerts to the queue.
+
+    Each call writes its own file, so it needs no lock while another process is sending.
+
+    Args:
+        first_seen: the resolved alerts, and the first occurrence of active alerts that were queued before.
+        timestamp: the current time (RFC 3339, UTC).
+    """
+    entry = _QueueEntry(tuple(alerts), dict(first_seen), timestamp)
+    if entry.active or entry.first_seen:
+        state.write_durably(directory / f"{timestamp.replace(':', '')}-{uuid4().hex}.json", json.dumps(asdict(entry)))
+
+
+def delete_undelivered(queued: UndeliveredAlerts) -> None:
+    """Delete queue files whose alerts were delivered or queued again."""
+    for path in queued.files:
+        path.unlink(missing_ok=True)
+
+
+class Notifier:
+    """Sender of notifications and dead man's switch pings. Safe to use from several threads and processes.
+
+    Reported and undelivered alerts are stored in the state directory. Undelivered alerts are sent with the next job
+    event. Delivery errors go to ``reporter`` and do not fail the job.
+
+    Raises:
+        ConfigurationError: a URL is missing or invalid, or Apprise is required but not installed.
+    """
+
+    def __init__(self, config: Config, clock: Clock, reporter: Reporter) -> None:
+        self._cluster, self._notify = config.cluster.name, config.notify
+        self._clock, self._reporter = clock, reporter
+        self._services: AppriseServices | None = None
+        self._ping_urls: dict[str, str] = {}
+        self._ping_client = PingClient()
+        self._load_urls()
+
+    def _load_urls(self) -> None:
+        """Read the URLs again. A scheduler runs for months, and the tokens in the URLs may be rotated.
+
+        Raises:
+            ConfigurationError: a URL is missing or invalid.
+        """
+        urls = [
+            register_url_secrets(secrets.fetch(secret, f"notify.urls.{number}"))
+            for number, secret in enumerate(self._notify.urls)
+        ]
+        ping_urls = {
+            name: register_url_secrets(secrets.fetch(secret, f"notify.ping.{name}"))
+            for name, secret in self._notify.ping.items()
+        }
+        for name, url in ping_urls.items():
+            if not url.startswith(("http://", "https://")):
+                raise ConfigurationError(f"notify.ping.{name}: expected a URL that starts with https://")
+        self._services, self._ping_urls = AppriseServices(urls) if urls else None, ping_urls
+
+    def __call__(self, event: JobEvent) -> None:
+        """Handle a job event: ping first, then notify. Configuration and delivery errors become warnings."""
+        try:
+            self._load_urls()
+        except DrkitError as error:
+            self._reporter.warn(f"{error.message}; continuing with the previous notification URLs")
+        if event.change in _PING_SIGNALS:
+            self._ping(event.job, event.kind, _PING_SIGNALS[event.change], sanitize_line(event.summary))
+        try:
+            self._send_changes(lambda sent: alerts.alerts_from_event(event, sent), queue_on_failure=True)
+        except DrkitError as error:
+            self._reporter.warn(error.message)
+
+    def started(self, job: str, kind: str) -> None:
+        """Ping the start of a run, so that the dead man's switch can measure its duration and detect a hang."""
+        self._ping(job, kind, "start", "")
+
+    def _ping(self, job: str, kind: str, signal: PingSignal, body: str) -> None:
+        name = job if job in self._ping_urls else kind
+        if name not in self._ping_urls:
+            return
+        error = self._ping_client.ping(self._ping_urls[name], signal, body)
+        if error:
+            self._reporter.warn(f"notify.ping.{name}: {error}")
+
+    def notify_status(self, assessment: StatusAssessment) -> Notification | None:
+        """Send the changes in the cluster's status. Return the notification, or None if nothing changed.
+
+        Raises:
+            ConfigurationError: ``notify.urls`` is empty.
+            DeliveryFailed: no service accepted the notification; the next call retries.
+        """
+        self._require_services()
+        return self._send_changes(lambda sent: alerts.alerts_from_status(assessment, sent))
+
+    def send_test(self) -> Notification:
+        """Send a test notification.
+
+        Raises:
+            ConfigurationError: ``notify.urls`` is empty.
+            DeliveryFailed: a service did not accept the notification.
+        """
+        notification = Notification(
+            "recovery",
+            f"{self._cluster}: test notification",
+            "This is a test notification from drkit. No action is needed.",
+        )
+        errors = self._require_services().send(notification)
+        if errors:
+            raise DeliveryFailed("\n".join(errors), "check that the URL is correct and reachable from this machine")
+        return notification
+
+    def _require_services(self) -> AppriseServices:
+        if self._services is None:
+            raise ConfigurationError(
+                "notify.urls: expected at least one URL to send notifications to",
+                "add notify: {urls: [{env: NOTIFY_URL}]}",
+            )
+        return self._services
+
+    def _send_changes(
+        self,
+        find_alerts: Callable[[SentAlerts], tuple[Iterable[Alert], Iterable[str]]],
+        *,
+        queue_on_failure: bool = False,
+    ) -> Notification | None:
+        """Send new, repeated and resolved alerts, and record them once a service has accepted them.
+
+        Args:
+            find_alerts: returns the active alerts and the resolved keys, given the reported alerts.
+            queue_on_failure: store undelivered alerts. Job events need this because they occur only once.
+        """
+        if self._services is None:
+            return None
+        now = self._clock.now()
+
+        def enqueue(active: Iterable[Alert], first_seen: Mapping[str, SentAlert]) -> None:
+            if queue_on_failure:
+                queue_undelivered(self._queue_directory, active, first_seen, format_timestamp(now))
+
+        def busy_error(_: str) -> DeliveryFailed:
+            enqueue(find_alerts({})[0], {})
+            message = "timed out waiting for another drkit process to send notifications"
+            return DeliveryFailed(message, "the next run retries")
+
+        lock_name = f"notify-{slug(self._cluster)}"
+        with state.exclusive_lock(lock_name, "drkit notify", _LOCK_WAIT_SECONDS, busy_error, lambda _: None):
+            sent = self._load_sent()
+            queued = read_undelivered(self._queue_directory) if queue_on_failure else UndeliveredAlerts()
+            reported, active, resolved_keys = queued.merge(
+                sent, *find_alerts(sent), notify_recovery="recovery" in self._notify.on
+            )
+            changes = select_changes(reported, active, resolved_keys, now, self._notify.on, self._notify.remind)
+            notification = compose_notification(self._cluster, changes, reported, now) if changes else None
+            earlier = {new.key: queued.first_seen[new.key] for new in changes.new if new.key in queued.first_seen}
+            if notification is not None and not self._deliver(notification):
+                enqueue((*changes.new, *changes.reminders), {**earlier, **changes.resolved})
+                delete_undelivered(queued)
+                raise DeliveryFailed(
+                    "no service accepted the notification; the next run retries", "drkit notify --test"
+                )
+            if changes or changes.resolved_silently:
+                updated = {key: asdict(alert) for key, alert in record_sent(earlier | sent, changes, now).items()}
+                state.write_durably(self._state_file, json.dumps(updated))
+            delete_undelivered(queued)
+        return notification
+
+    def _deliver(self, notification: Notification) -> bool:
+        """Return whether at least one service accepted the notification."""
+        services = self._require_services()
+        errors = services.send(notification)
+        for error in errors:
+            self._reporter.warn(error)
+        return len(errors) < len(services)
+
+    @property
+    def _queue_directory(self) -> Path:
+        return self._state_file.with_suffix(".undelivered")
+
+    @property
+    def _state_file(self) -> Path:
+        return state.state_dir() / "notify" / f"{slug(self._cluster)}.json"
+
+    def _load_sent(self) -> SentAlerts:
+        """Treat a missing or invalid file as empty: a duplicate notification is better than none."""
+        try:
+            if self._state_file.stat().st_size > _MAX_FILE_BYTES:
+                return {}
+            document = json.loads(self._state_file.read_text(encoding="utf-8"))
+        except (OSError, ValueError, RecursionError):
+            return {}
+        return {
+            key: SentAlert(fields.text(entry, "text"), fields.text(entry, "since"), fields.text(entry, "at"))
+            for key, entry in fields.mapping(document).items()
+        }

@@ -1,0 +1,356 @@
+"""The state of each job between runs: its transitions, its storage in one file per job, and its display."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from pydantic import AwareDatetime, BaseModel, ConfigDict, ValidationError
+
+from drkit.common import state
+from drkit.common.clock import format_timestamp
+from drkit.common.config.time_formats import load_time_zone
+from drkit.common.progress import LogLevel, TextLog
+from drkit.common.text_format import format_duration, printable
+from drkit.service.monitor.job_events import BACKUP, JobHealth, JobOutcome, health_after
+from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
+from drkit.service.schedule.jobs import (
+    CronSchedule,
+    DueRun,
+    clamp_handled_until,
+    configured_jobs,
+    due_since,
+    find_job,
+    next_due_time,
+)
+from drkit.vault.points import archive_names, recoverability
+from drkit.vault.points.retention import ShrinkageNotice
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+    from drkit.common.progress import Log
+    from drkit.service.schedule.jobs import ScheduledJob
+
+
+TRANSIENT_EXIT_CODES = frozenset({10, 11})
+"""An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""
+_FIRST_RETRY_DELAY = timedelta(minutes=10)
+_MAX_RETRY_DELAY = timedelta(hours=1)
+_MAX_CRASHES = 2
+"""After this many crashes, a job waits for its next due time, since it may be causing them."""
+MISSED_AFTER = timedelta(minutes=5)
+"""A run that starts later than this is reported as missed."""
+
+
+HEADINGS = ("JOB", "WHEN", "NEXT", "LAST RUN", "TOOK", "LAST SUCCESS", "RESULT")
+"""The unbounded column comes last, so that a narrow terminal truncates nothing else."""
+
+
+class _StoredModel(BaseModel):
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+
+class StartedRun(_StoredModel):
+    """A run that has started."""
+
+    due: AwareDatetime
+    started: AwareDatetime
+
+
+class FinishedRun(StartedRun):
+    """A run that has finished.
+
+    Attributes:
+        seconds: the duration on the monotonic clock.
+        transient: whether the error was marked as transient.
+        sealed: whether the run sealed a recovery point, even a partial one.
+    """
+
+    ended: AwareDatetime
+    seconds: float
+    outcome: JobOutcome
+    exit_code: int | None
+    summary: str
+    transient: bool = False
+    sealed: bool = False
+    shrinkage: tuple[ShrinkageNotice, ...] = ()
+
+
+class JobRecord(_StoredModel):
+    """The state of one job. ``handled_until`` is the latest handled due time."""
+
+    cron: str
+    zone: str
+    handled_until: AwareDatetime
+    retry_at: AwareDatetime | None = None
+    health: JobHealth = JobHealth.UNKNOWN
+    failures: int = 0
+    crashes: int = 0
+    running: StartedRun | None = None
+    last: FinishedRun | None = None
+    last_success: AwareDatetime | None = None
+
+
+def new_record(times: CronSchedule, now: datetime) -> JobRecord:
+    """Return the record of a new job, which first runs at its next due time."""
+    return JobRecord(cron=times.cron, zone=times.zone, handled_until=now)
+
+
+def reconcile(record: JobRecord | None, times: CronSchedule, now: datetime) -> JobRecord:
+    """Adjust a record to the current schedule and clock.
+
+    A new job or a changed schedule starts from now. Times from before a large backward clock jump are discarded.
+    """
+    if record is None:
+        return new_record(times, now)
+    if (record.cron, record.zone) != (times.cron, times.zone):
+        return record.model_copy(
+            update={"cron": times.cron, "zone": times.zone, "handled_until": now, "retry_at": None}
+        )
+    changes: dict[str, datetime] = {}
+    if (handled_until := clamp_handled_until(record.handled_until, now)) != record.handled_until:
+        changes["handled_until"] = handled_until
+    if record.retry_at is not None and record.retry_at - now > _MAX_RETRY_DELAY:
+        changes["retry_at"] = now + _MAX_RETRY_DELAY
+    return record.model_copy(update=changes) if changes else record
+
+
+def pending_run(record: JobRecord, now: datetime) -> DueRun | None:
+    """Return the run or retry that is due now, if any."""
+    due_run = due_since(_times(record), record.handled_until, now)
+    if due_run is None and record.retry_at is not None and record.retry_at <= now and record.last is not None:
+        return DueRun(record.last.due, 0)
+    return due_run
+
+
+def next_start(record: JobRecord) -> datetime:
+    """Return when the next run starts, not counting a running one. The time is past if a run is due."""
+    if record.running is not None:
+        return next_due_time(_times(record), max(record.handled_until, record.running.due))
+    following = next_due_time(_times(record), record.handled_until)
+    return following if record.retry_at is None else min(following, record.retry_at)
+
+
+def was_missed(record: JobRecord, due_run: DueRun, now: datetime) -> bool:
+    """Return whether a run is late enough to report and has not been attempted yet."""
+    attempted = record.last is not None and record.last.due == due_run.at
+    return not attempted and now - due_run.at > MISSED_AFTER
+
+
+def mark_started(record: JobRecord, due_run: DueRun, now: datetime) -> JobRecord:
+    """Return the record after a run has started."""
+    return record.model_copy(update={"running": StartedRun(due=due_run.at, started=now)})
+
+
+def mark_finished(record: JobRecord, job: ScheduledJob, result: FinishedRun) -> JobRecord:
+    """Return the record after a run has finished. An interrupted run stays due."""
+    updated = record.model_copy(
+        update={"running": None, "last": result, "health": health_after(result.outcome, record.health)}
+    )
+    if result.outcome is JobOutcome.INTERRUPTED:
+        return updated
+    handled_until = max(record.handled_until, result.due)
+    if result.outcome is JobOutcome.DONE:
+        reset = {"failures": 0, "retry_at": None, "crashes": 0, "last_success": result.ended}
+        return updated.model_copy(update={"handled_until": handled_until, **reset})
+    failures = record.failures + 1
+    if result.outcome is JobOutcome.CRASHED and record.crashes + 1 < _MAX_CRASHES:
+        return updated.model_copy(update={"failures": failures, "crashes": record.crashes + 1})
+    retry = None
+    if (result.transient or result.exit_code in TRANSIENT_EXIT_CODES) and job.is_retryable:
+        retry = result.ended + min(_FIRST_RETRY_DELAY * 2 ** min(failures - 1, 8), _MAX_RETRY_DELAY)
+    return updated.model_copy(
+        update={"handled_until": handled_until, "failures": failures, "crashes": 0, "retry_at": retry}
+    )
+
+
+def crashed_run(run: StartedRun, now: datetime) -> FinishedRun:
+    """Return the result for a run that a dead scheduler left marked as running."""
+    seconds = max(0.0, (now - run.started).total_seconds())
+    return FinishedRun(
+        due=run.due,
+        started=run.started,
+        ended=now,
+        seconds=seconds,
+        outcome=JobOutcome.CRASHED,
+        exit_code=None,
+        summary="the scheduler or the machine died during the run",
+    )
+
+
+def _times(record: JobRecord) -> CronSchedule:
+    return CronSchedule(record.cron, record.zone)
+
+
+def lock_name(cluster: str) -> str:
+    """Return the name of the lock that a cluster's scheduler holds."""
+    return f"schedule-{archive_names.slug(cluster)}"
+
+
+class JobStore:
+    """The records of one cluster's jobs, cached in memory in case a write fails."""
+
+    def __init__(self, cluster: str, log: Log) -> None:
+        self._directory = state.state_dir() / "schedule" / archive_names.slug(cluster)
+        self._log = log
+        self._cache: dict[str, JobRecord] = {}
+
+    def get(self, job: str) -> JobRecord | None:
+        if job not in self._cache:
+            record = self._read(self._file(job))
+            if record is None:
+                return None
+            self._cache[job] = record
+        return self._cache[job]
+
+    def put(self, job: str, record: JobRecord) -> None:
+        """Save a record. Errors are only logged, so that a full disk does not stop the jobs."""
+        self._cache[job] = record
+        try:
+            state.write_durably(self._file(job), record.model_dump_json(indent=2) + "\n")
+        except OSError as error:
+            self._log.emit(LogLevel.ERROR, f"cannot save the job record: {error.strerror or error}", job=job)
+
+    def all(self, jobs: Iterable[str]) -> dict[str, JobRecord]:
+        """Return the existing records of these jobs."""
+        return {job: record for job in jobs if (record := self.get(job)) is not None}
+
+    def _file(self, job: str) -> Path:
+        return self._directory / f"{job.replace('/', '.')}.json"
+
+    def _read(self, file: Path) -> JobRecord | None:
+        try:
+            return JobRecord.model_validate_json(file.read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValidationError):
+            # Starting over loses the job's history but none of its future runs.
+            self._log.emit(LogLevel.WARNING, f"{file} cannot be read: treating the job as new")
+            return None
+
+
+def read_job_facts(config: Config, file: Path, now: datetime) -> tuple[JobFacts, ...]:
+    """Return the state of each job that a scheduler has recorded on this machine."""
+    cluster = config.cluster.name
+    configured, full_backup = configured_jobs(config, file), find_job(config, file, BACKUP)
+    by_name = JobStore(cluster, TextLog()).all(
+        job.name for job in (*configured, *((full_backup,) if full_backup else ()))
+    )
+    if full_backup is not None and f"{BACKUP}/cluster" not in by_name:
+        # An external scheduler, such as Kubernetes, runs one backup job instead of one per vault.
+        configured = (full_backup, *configured)
+    scheduler_running = state.lock_holder(lock_name(cluster)) is not None
+    return tuple(
+        _job_facts(job, by_name[job.name], now, scheduler_running=scheduler_running)
+        for job in configured
+        if job.name in by_name
+    )
+
+
+def read_scheduler_facts(config: Config) -> SchedulerFacts:
+    """Return whether anything will take the next backup."""
+    in_cluster = bool(config.cronjobs.model_dump(exclude_defaults=True)) or config.cluster.kubeconfig == "in-cluster"
+    running = state.lock_holder(lock_name(config.cluster.name)) is not None
+    external = config.schedule.external or (in_cluster and not running)
+    return SchedulerFacts(running=running, external=external, unscheduled_vaults=config.unscheduled_vaults)
+
+
+def _job_facts(job: ScheduledJob, record: JobRecord, now: datetime, *, scheduler_running: bool) -> JobFacts:
+    # A running scheduler may queue a job behind another one, so a past due time only counts as late without it.
+    due = max(next_start(record), now) if scheduler_running else next_start(record)
+    last = record.last
+    return JobFacts(
+        job.name,
+        job.kind,
+        failing=record.health is JobHealth.FAILING,
+        exit_code=None if last is None else last.exit_code,
+        began=None if last is None else format_timestamp(last.started),
+        ended=None if last is None else format_timestamp(last.ended),
+        succeeded=None if record.last_success is None else format_timestamp(record.last_success),
+        due=format_timestamp(due),
+        every=recoverability.longest_interval(job.times.cron),
+        summary="" if last is None else last.summary,
+    )
+
+
+@dataclass(frozen=True)
+class ScheduleView:
+    """The status of all jobs. ``scheduler`` describes the running scheduler, if there is one."""
+
+    cluster: str
+    scheduler: str | None
+    jobs: Sequence[ScheduledJob]
+    records: Mapping[str, JobRecord]
+    now: datetime
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "cluster": self.cluster,
+            "scheduler": {"running": self.scheduler is not None, "holder": self.scheduler},
+            "jobs": [self._json(job) for job in self.jobs],
+        }
+
+    def rows(self) -> list[list[str]]:
+        """Return the table rows for ``HEADINGS``."""
+        return [self._row(job) for job in self.jobs]
+
+    def _record(self, job: ScheduledJob) -> JobRecord:
+        return reconcile(self.records.get(job.name), job.times, self.now)
+
+    def _is_running(self, record: JobRecord) -> bool:
+        # Without a scheduler, the entry is left over from a crash.
+        return record.running is not None and self.scheduler is not None
+
+    def _json(self, job: ScheduledJob) -> dict[str, Any]:
+        record = self._record(job)
+        running = record.running if self._is_running(record) else None
+        return {
+            "job": job.name,
+            "kind": job.kind,
+            "cron": job.times.cron,
+            "time_zone": job.times.zone,
+            "limit_seconds": job.limit,
+            "command": ["drkit", *job.arguments],
+            "next": format_timestamp(next_start(record)),
+            "running_since": None if running is None else format_timestamp(running.started),
+            "health": record.health.value,
+            "consecutive_failures": record.failures,
+            "last_success": None if record.last_success is None else format_timestamp(record.last_success),
+            "last": None if record.last is None else self._run_json(record.last),
+        }
+
+    @staticmethod
+    def _run_json(run: FinishedRun) -> dict[str, Any]:
+        return {
+            "due": format_timestamp(run.due),
+            "started": format_timestamp(run.started),
+            "ended": format_timestamp(run.ended),
+            "seconds": run.seconds,
+            "outcome": run.outcome.value,
+            "exit_code": run.exit_code,
+            "summary": run.summary,
+        }
+
+    def _row(self, job: ScheduledJob) -> list[str]:
+        record = self._record(job)
+        last = record.last
+        following = next_start(record)
+        success = "never" if record.last_success is None else self._local_time(job, record.last_success)
+        when = f"{job.times.cron} {job.times.zone}"
+        upcoming = "now" if following <= self.now else self._local_time(job, following)
+        if record.running is not None and self._is_running(record):
+            upcoming = f"running since {self._local_time(job, record.running.started)}"
+        if last is None:
+            return [job.name, when, upcoming, "never", "", success, ""]
+        streak = f" ({record.failures} in a row)" if record.failures > 1 else ""
+        outcome = last.outcome.value if last.outcome is JobOutcome.DONE else f"{last.outcome.value.upper()}{streak}"
+        result = printable(f"{outcome}: {last.summary}")
+        started = self._local_time(job, last.started)
+        return [job.name, when, upcoming, started, format_duration(last.seconds), success, result]
+
+    def _local_time(self, job: ScheduledJob, moment: datetime) -> str:
+        return moment.astimezone(load_time_zone(job.times.zone)).strftime("%Y-%m-%d %H:%M")

@@ -1,0 +1,218 @@
+"""The scheduled jobs of a configuration, their commands and their due times.
+
+Cron expressions use local time and follow Debian's cron(8). At a daylight saving change, a job with a fixed hour runs
+exactly once: right after a skipped hour, or in the first of two repeated hours. A job whose minute or hour starts with
+``*`` follows elapsed time.
+
+``handled_until`` is the latest due time that was handled. Only times between it and now are due, so downtime and clock
+changes never repeat a run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
+
+from cronsim import CronSim
+
+from drkit.common.config.sections import WAL
+from drkit.common.config.time_formats import load_time_zone
+from drkit.service.monitor.job_events import (
+    BACKUP,
+    CHECK,
+    DRILLS,
+    HARDEN,
+    PRUNE,
+    REAP,
+    REHEARSAL,
+    VERIFY,
+    VERIFY_DEEP,
+    WAL_LAG,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.common.config.job_sections import JobConfig
+    from drkit.common.config.model import Config
+
+
+CLUSTER_RESOURCE = "the cluster itself"
+"""Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""
+
+CLOCK_CORRECTION = timedelta(hours=3)
+"""A larger backward jump is a correction, and jobs do not wait for the old time to return (cron(8))."""
+_LOOKBACK = timedelta(days=7)
+"""Limits the counting of missed runs, so that it stays fast after a long downtime."""
+
+
+@dataclass(frozen=True)
+class CronSchedule:
+    """A cron expression with its time zone."""
+
+    cron: str
+    zone: str = "UTC"
+
+
+@dataclass(frozen=True)
+class ScheduledJob:
+    """A drkit command that runs on a schedule.
+
+    Attributes:
+        name: ``backup/VAULT`` for backups, otherwise the kind.
+        kind: one of ``drkit.service.monitor.job_events.KINDS``.
+        limit: the time limit in seconds.
+        arguments: the command line after ``drkit``.
+        uses: the vaults, and possibly ``CLUSTER_RESOURCE``, that the job needs exclusively.
+    """
+
+    name: str
+    kind: str
+    times: CronSchedule
+    limit: float
+    arguments: tuple[str, ...]
+    uses: frozenset[str]
+
+    @property
+    def is_retryable(self) -> bool:
+        """Whether a transient error is retried before the next due time."""
+        return self.kind in (BACKUP, VERIFY, VERIFY_DEEP, PRUNE)
+
+
+def configured_jobs(config: Config, file: Path, *, in_pods: bool = False) -> tuple[ScheduledJob, ...]:
+    """Return a backup job for each vault with a ``schedule``, then the jobs under ``schedule:``.
+
+    Args:
+        file: the absolute path of the configuration, which is passed to each command.
+        in_pods: whether the jobs run inside the cluster, which they can then back up without a kubeconfig.
+    """
+    return (*_backup_jobs(config, file, in_pods=in_pods), *_maintenance_jobs(config, file), *_check_jobs(config, file))
+
+
+def find_job(config: Config, file: Path, name: str) -> ScheduledJob | None:
+    """Return a job by name. ``backup`` backs up everything on the cluster's schedule, or else the databases'."""
+    if name == BACKUP:
+        group = "databases" if config.unused_vaults else "cluster"
+        main_backup = next((job for job in _backup_jobs(config, file) if job.name == f"{BACKUP}/{group}"), None)
+        if main_backup is None:
+            return None
+        all_vaults = frozenset(map(str, config.vaults))
+        return replace(main_backup, name=BACKUP, arguments=(BACKUP, *_common_options(file)), uses=all_vaults)
+    return next((job for job in configured_jobs(config, file) if job.name == name), None)
+
+
+def _backup_jobs(config: Config, file: Path, *, in_pods: bool = False) -> Iterator[ScheduledJob]:
+    schedule = config.schedule
+    for vault, settings in config.vaults.items():
+        if settings.schedule is not None and (in_pods or vault not in config.unused_vaults):
+            times = CronSchedule(settings.schedule, schedule.time_zone)
+            arguments = ("backup", vault, *_common_options(file))
+            uses = frozenset(config.vaults_for_group(vault))
+            yield ScheduledJob(f"{BACKUP}/{vault}", BACKUP, times, schedule.limit, arguments, uses)
+
+
+def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    schedule, vaults, cluster = config.schedule, frozenset(map(str, config.vaults)), frozenset({CLUSTER_RESOURCE})
+
+    def make_job(kind: str, settings: JobConfig, uses: frozenset[str], *arguments: str) -> ScheduledJob:
+        times = CronSchedule(settings.cron, schedule.time_zone)
+        return ScheduledJob(kind, kind, times, settings.limit or schedule.limit, arguments, uses)
+
+    common = _common_options(file)
+    if schedule.prune is not None:
+        yield make_job(PRUNE, schedule.prune, vaults, "prune", *common)
+    if schedule.verify is not None:
+        yield make_job(VERIFY, schedule.verify, vaults, "verify", *common)
+    if schedule.verify_deep is not None:
+        yield make_job(VERIFY_DEEP, schedule.verify_deep, vaults, "verify", "--deep", *common)
+    if schedule.harden is not None and config.patches:
+        plan = ("--plan",) if schedule.harden.plan else ()
+        yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
+    if schedule.reap is not None and any(target.supports_rehearsals for target in config.clusters.values()):
+        # Do not delete objects from the cluster while a drill measures it.
+        yield make_job(REAP, schedule.reap, cluster, "restore", "--reap", *common)
+    if schedule.drills is not None:
+        # Drills disrupt the cluster, so no other job may run at the same time.
+        yield make_job(
+            DRILLS, schedule.drills, vaults | cluster, "drill", "run", "--suite", schedule.drills.suite, *common
+        )
+    if schedule.rehearsal is not None and schedule.rehearsal.to is None:
+        # A lab has its own vaults.
+        arguments = ("lab", "rehearse", "--mode", schedule.rehearsal.mode or "etcd", "--json")
+        yield make_job(REHEARSAL, schedule.rehearsal, frozenset(), *arguments)
+    elif schedule.rehearsal is not None:
+        lifetime = f"{schedule.rehearsal.lifetime:.0f}s"
+        command = ("restore", "--to", str(schedule.rehearsal.to), "--mode", "manifests", "--rehearsal", lifetime)
+        # A rehearsal cannot lose data that the backup does not cover, such as an unlisted volume.
+        yield make_job(REHEARSAL, schedule.rehearsal, vaults, *command, "--accept-data-loss", *common)
+
+
+def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
+    schedule = config.schedule
+    if config.wal_databases:
+        # Running this check as a job sends notifications about a growing lag and keeps the metrics current.
+        arguments = ("schedule", "archive", "--check", *_common_options(file))
+        times = CronSchedule("*/10 * * * *", schedule.time_zone)
+        yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))
+    if schedule.check is not None and any(target.provider == "hetzner" for target in config.clusters.values()):
+        times, limit = CronSchedule(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
+        yield ScheduledJob(
+            CHECK, CHECK, times, limit, ("check", "--targets", *_common_options(file)), frozenset(config.vaults)
+        )
+
+
+def _common_options(file: Path) -> tuple[str, ...]:
+    return ("--config", str(file), "--json")
+
+
+@dataclass(frozen=True)
+class DueRun:
+    """A run that is due.
+
+    Attributes:
+        at: the latest due time.
+        count: the number of due times that the run covers; 0 for a retry.
+    """
+
+    at: datetime
+    count: int
+
+
+def next_due_time(times: CronSchedule, moment: datetime) -> datetime:
+    """Return the first due time after ``moment``, in UTC."""
+    return next(_iter_due_times(times, moment))
+
+
+def due_since(times: CronSchedule, handled_until: datetime, now: datetime) -> DueRun | None:
+    """Return one run that covers all due times since ``handled_until``, or None."""
+    beginning = max(handled_until, now - _LOOKBACK)
+    due_times = _due_between(times, beginning, now)
+    if not due_times and beginning != handled_until:
+        due_times = _due_between(times, handled_until, now)  # an infrequent schedule, so a full scan is cheap
+    return DueRun(due_times[-1], len(due_times)) if due_times else None
+
+
+def clamp_handled_until(handled_until: datetime, now: datetime) -> datetime:
+    """Return ``handled_until``, or ``now`` if the clock has since been corrected backward."""
+    return now if handled_until - now > CLOCK_CORRECTION else handled_until
+
+
+def _due_between(times: CronSchedule, begin: datetime, end: datetime) -> list[datetime]:
+    due_times = []
+    for moment in _iter_due_times(times, begin):
+        if moment > end:
+            break
+        due_times.append(moment)
+    return due_times
+
+
+def _iter_due_times(times: CronSchedule, moment: datetime) -> Iterator[datetime]:
+    last = moment.astimezone(UTC)
+    for local in CronSim(times.cron, moment.astimezone(load_time_zone(times.zone))):
+        # In a repeated hour, CronSim starts from the first occurrence. Skip times that are already past.
+        utc = local.astimezone(UTC)
+        if utc > last:
+            last = utc
+            yield utc

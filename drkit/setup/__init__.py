@@ -1,0 +1,1 @@
+"""``drkit init`` and ``drkit check``: write a configuration, and test it."""

@@ -1,0 +1,134 @@
+"""Collect the checks that apply to a configuration and run them concurrently."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from drkit.common import host_keys, process
+from drkit.common.config.loader import read_config_text
+from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
+from drkit.setup.checks import hetzner_checks, service_checks, vault_checks
+from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
+from drkit.setup.checks.runner import CheckResult, CheckRunner, CheckSpec
+from drkit.vault.borg import BORG
+from drkit.vault.points import signing
+from drkit.vault.ssh_multiplexer import SshConnections
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+
+
+_SELF_TEST_SECONDS = 60.0
+
+
+def run_all_checks(config: Config, file: Path | None = None) -> list[CheckResult]:
+    """Run all checks and return the results in the order in which a backup depends on them."""
+    check_runner, connections = CheckRunner(), SshConnections()
+    basic_checks = [
+        CheckSpec("borg", _check_borg, timeout_exit_code=PreflightFailed.exit_code),
+        *vault_checks.repository_checks(config, connections),
+        CheckSpec("signing key", partial(_check_signing_key, config)),
+    ]
+    running_basic = check_runner.start(basic_checks)
+    running_other = check_runner.start(
+        [
+            *service_checks.database_checks(config),
+            *service_checks.replication_checks(config),
+            *vault_checks.storage_checks(config, connections),
+            *hetzner_checks.storage_box_checks(config),
+            *hetzner_checks.token_checks(config),
+            *hetzner_checks.target_checks(config),
+            *service_checks.drill_checks(config, file),
+            *service_checks.health_checks(config),
+            *service_checks.scratch_checks(config),
+            *service_checks.metrics_checks(config),
+        ]
+    )
+    # This lists the nodes through the API while the other checks run.
+    cluster, cluster_errors = _collect_cluster_checks(config)
+    running_cluster = check_runner.start(cluster)
+    results = [*(check.wait() for check in running_basic), *cluster_errors]
+    results += [check.wait() for check in [*running_cluster, *running_other]]
+    # Last, because a Storage Box accepts only ten connections at a time.
+    security = check_runner.start([*ssh_key_checks(config), *local_credential_checks(config, file)])
+    results += [check.wait() for check in security]
+    # After the other checks of the vaults, because it reads the topology from them.
+    results += [check.wait() for check in check_runner.start(hetzner_checks.availability_checks(config))]
+    return results if file is None else [*results, _check_escrow(config, read_config_text(file))]
+
+
+def run_target_checks(config: Config) -> list[CheckResult]:
+    """Check that the targets' servers can be ordered. Warnings are failures, so that the scheduler reports them."""
+    results = [check.wait() for check in CheckRunner().start(hetzner_checks.availability_checks(config))]
+    return [
+        replace(result, ok=False, exit_code=PreflightFailed.exit_code) if result.warning else result
+        for result in results
+    ]
+
+
+def _check_escrow(config: Config, text: str) -> CheckResult:
+    """Check the key escrow. Errors become warnings, because another check reports the same cause."""
+    from drkit.backup.escrow.export_bundle import compare_escrow
+
+    try:
+        status = compare_escrow(config, text)
+    except DrkitError as error:
+        return CheckResult(
+            "escrow", ok=True, message=f"cannot be checked: {error.message}", hint=error.hint, warning=True
+        )
+    return CheckResult("escrow", ok=True, message=status.message, hint=status.hint, warning=not status.ok)
+
+
+def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[CheckResult]]:
+    """Return the cluster checks, or a result that explains why there are none."""
+    if config.cluster.kubeconfig is None and not config.cluster.servers:
+        message = "no cluster.kubeconfig and no cluster.servers: only databases with a connection string are backed up"
+        if config.databases:
+            return [], [CheckResult("cluster", ok=True, message=message, skipped=True)]
+        return [], [CheckResult("cluster", ok=True, message=message, hint="add cluster: {kubeconfig: …}", warning=True)]
+    from drkit.setup.checks import cluster_checks
+
+    try:
+        return cluster_checks.cluster_access_checks(config), []
+    except DrkitError as error:
+        return [], [CheckResult("cluster", ok=False, message=error.message, hint=error.hint, exit_code=error.exit_code)]
+
+
+def _check_borg() -> str:
+    """Return Borg's version. This also runs Borg's self-test, which other commands skip to save 0.1 s."""
+    result = process.run([*BORG, "--version"], deadline=_SELF_TEST_SECONDS, env=process.clean_environment())
+    if result.status != 0:
+        raise PreflightFailed(f"borg does not work: {process.tail(result.stderr)}", "reinstall borgbackup")
+    return result.stdout.decode().strip()
+
+
+def _check_signing_key(config: Config) -> str:
+    trusted = signing.load_verifier(config).keys
+    if not trusted:
+        return "none yet, the first backup creates it"
+    return f"trusted: {', '.join(sorted(trusted))}"
+
+
+def accept_vault_host_keys(config: Config, fingerprint: str) -> list[str]:
+    """Pin the host key with this fingerprint for every vault that offers it, and return the known_hosts lines.
+
+    Raises:
+        HostKeyError: no vault offers the key.
+    """
+    remote = [vault for vault in config.vaults.values() if vault.is_remote]
+    if not remote:
+        raise UsageError("no vault is reached over SSH, so there is no host key to accept")
+    accepted: list[str] = []
+    last_error: HostKeyError | None = None
+    for vault in remote:
+        try:
+            accepted.append(host_keys.accept_host_key(vault.url, vault.ssh, fingerprint).line)
+        except HostKeyError as error:
+            last_error = error
+    if not accepted and last_error is not None:
+        raise last_error
+    return accepted

@@ -1,0 +1,311 @@
+"""Checks of Hetzner resources: API tokens, restore targets, server availability and Storage Boxes."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from drkit.common import progress
+from drkit.common.config import secrets
+from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
+from drkit.common.progress import PlainReporter
+from drkit.providers import factory
+from drkit.providers.hetzner import project, storage_box
+from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
+from drkit.providers.hetzner.hetzner_provider import preflight_warnings
+from drkit.providers.resource_planner import CONTROL_PLANE, plan_resources
+from drkit.restore.plan.rebuild_spec import assign_old_nodes
+from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
+from drkit.vault.borg import open_vaults
+from drkit.vault.points import archive_reader, catalog, signing
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import hcloud
+
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Secret, Target, VaultConfig
+
+
+_AVAILABILITY_TIMEOUT = 300.0
+
+_INHERITED_SETTINGS = ("server_type", "location", "image")
+"""Target settings that default to the backed-up values. Backups record them only with ``cluster.token``."""
+
+_TOKEN_TIMEOUT = 15.0
+_READ_ONLY_CODES = frozenset({"token_readonly", "forbidden"})
+_INVALID_REQUEST_CODES = frozenset({"invalid_input", "json_error", "unprocessable_entity"})
+
+
+class _NewestTopology:
+    """The newest backed-up topology, read once and shared by all targets."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._lock = threading.Lock()
+        self._result: tuple[dict[str, Any], list[str]] | None = None
+
+    def get(self) -> tuple[dict[str, Any], list[str]]:
+        """Return the topology, which is empty if there is none, and warnings."""
+        with self._lock:
+            try:
+                self._result = self._result or (self._read(), [])
+            except NoRepository:
+                self._result = {}, []
+            except DrkitError as error:
+                self._result = {}, [f"cannot read the newest topology: {error.message}"]
+            return self._result
+
+    def _read(self) -> dict[str, Any]:
+        vaults, verifier = open_vaults(self._config), signing.load_verifier(self._config)
+        listing = catalog.read_catalog(self._config.cluster.name, vaults, verifier)
+        for point in listing.points:
+            for source in point.complete_sources:
+                if source.name == archive_reader.TOPOLOGY:
+                    return archive_reader.read_topology(vaults, source)
+        if listing.problems:
+            raise listing.problems[0]
+        return {}
+
+
+def availability_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each Hetzner target: its types, images and locations can still be ordered."""
+    if config.drills.in_lab and project.is_default_endpoint():
+        return []  # a lab's token is for the stand-in
+    topology = _NewestTopology(config)
+    return [
+        CheckSpec(
+            f"servers for target {name}",
+            partial(_check_availability, config, name, topology),
+            _AVAILABILITY_TIMEOUT,
+            PreflightFailed.exit_code,
+        )
+        for name, target in config.clusters.items()
+        if target.provider == "hetzner"
+    ]
+
+
+def _check_availability(config: Config, name: str, topology: _NewestTopology) -> CheckNote:
+    document, warnings = topology.get()
+    target, section = config.clusters[name], f"clusters.{name}"
+    if not document and not target.servers:
+        target = target.model_copy(update={"servers": ["server"]})
+    try:
+        desired = plan_resources(
+            document, target, "check", (), section=section, replaced_nodes=_predecessors(document, target)
+        )
+    except ConfigurationError as error:
+        if document:
+            raise
+        reason = "; ".join(warnings) or "there is no backup of the topology yet"
+        return CheckNote(f"{reason}; {error.message}", skipped=not warnings, warning=bool(warnings))
+    api = HetznerApi(factory.hetzner_token(config, name), project.cloud_endpoint(), PlainReporter(), timeout=0)
+    with parsing_responses():
+        warnings = [*warnings, *preflight_warnings(api, desired)]
+    if warnings:
+        hint = f"review server_type, image, location and alternatives of {section}"
+        return CheckNote("\n".join(warnings), warning=True, hint=hint)
+    orders = {f"{server.server_type} with {server.image} in {server.location}" for server in desired.servers}
+    return CheckNote(f"can be ordered: {', '.join(sorted(orders))}")
+
+
+def _predecessors(topology: dict[str, Any], target: Target) -> dict[str, str]:
+    """Return the old node that each machine of the target replaces, as a restore pairs them."""
+    pairs: dict[str, str] = {}
+    for machines, is_server in ((target.servers, True), (target.agents, False)):
+        old = [node["name"] for node in topology.get("nodes", ()) if (CONTROL_PLANE in node["labels"]) == is_server]
+        if machines and old:
+            pairs.update(
+                assign_old_nodes([machine if isinstance(machine, str) else machine.name for machine in machines], old)
+            )
+    return pairs
+
+
+def storage_box_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each vault on a Storage Box: fill level, snapshot plan, delete protection, access."""
+    return [
+        CheckSpec(f"Storage Box of vault {name}", partial(_check_storage_box, config, name), warn_only=True)
+        for name in storage_box.vault_names(config)
+    ]
+
+
+def _check_storage_box(config: Config, name: str) -> CheckNote:
+    found = storage_box.storage_box_for_vault(config, name)
+    if found is None:
+        hint = f"set vaults.{name}.storage_box.token to a read-only token of the Storage Box's project"
+        return CheckNote("no token shows its fill level and snapshot plan", skipped=True, hint=hint)
+    api, box = found
+    vault = config.vaults[name]
+    access = storage_box.access_settings(api, box, vault.url)
+    problems = dict([*_box_problems(box), *_access_problems(access), *_token_problems(config, vault)])
+    summary = [f"{box.name}: {box.fill_level}", *problems]
+    if access and not access["reachable_externally"]:
+        summary.append("external reachability is off: a restore must run inside Hetzner's network")
+    return CheckNote("; ".join(summary), warning=bool(problems), hint="; ".join(problems.values()))
+
+
+def _box_problems(box: storage_box.StorageBox) -> Iterator[tuple[str, str]]:
+    if not box.has_snapshot_plan:
+        yield (
+            "no snapshot plan: snapshots are the copy that a stolen SSH key cannot delete",
+            f"hcloud storage-box enable-snapshot-plan --max-snapshots 10 --hour 2 --minute 0 {box.id}",
+        )
+    if not box.delete_protection:
+        yield "no delete protection", f"hcloud storage-box enable-protection {box.id} delete"
+    if box.nearly_full:
+        yield "nearly full", storage_box.FULL_HINT
+    if box.status != "active":
+        yield f"its status is {box.status}", "see the Hetzner Console"
+
+
+def _access_problems(access: dict[str, bool] | None) -> Iterator[tuple[str, str]]:
+    if access is None:
+        yield "the sub-account does not exist", "check the user in the vault's url"
+    elif not access["ssh_enabled"]:
+        yield "SSH is disabled for the account", "enable SSH support in the Hetzner Console"
+    elif access.get("readonly"):
+        yield "the sub-account is read-only", "allow writing in the Hetzner Console"
+
+
+def _token_problems(config: Config, vault: VaultConfig) -> Iterator[tuple[str, str]]:
+    # Only a machine that makes backups has the private signing key.
+    if vault.storage_box.prune_token is None or signing.existing_signer(config) is None:
+        return
+    try:
+        secrets.fetch(vault.storage_box.prune_token, "prune_token")
+    except ConfigurationError:
+        return
+    yield (
+        "this backup machine can read prune_token, which can delete the Storage Box and its snapshots",
+        "keep prune_token only on a separate machine that prunes, or remove it and rely on the snapshot plan",
+    )
+
+
+def target_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each target whose servers drkit creates."""
+    return [
+        CheckSpec(
+            f"target {name}",
+            partial(_check_target, config, name, target),
+            timeout_exit_code=ConfigurationError.exit_code,
+        )
+        for name, target in config.clusters.items()
+        if target.creates_servers
+    ]
+
+
+def _check_target(config: Config, name: str, target: Target) -> CheckNote:
+    authorized_key(f"clusters.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
+    unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
+    if target.provider == "hetzner" and unknown and config.cluster.token is None:
+        message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
+        hint = f"add them to clusters.{name}, or set cluster: {{token: …}} before the next backup"
+        return CheckNote(message, warning=True, hint=hint)
+    return CheckNote("an SSH key for new servers is configured")
+
+
+def token_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each configured token. A lab's tokens are never sent to the real API."""
+    if config.drills.in_lab and project.is_default_endpoint():
+        message = "lab token: valid only for the stand-in Hetzner API of drkit lab rehearse"
+        return [
+            CheckSpec(f"token {section}", lambda: CheckNote(message, skipped=True))
+            for section, _, _ in _configured_tokens(config)
+        ]
+    return [
+        CheckSpec(
+            f"token {section}",
+            partial(_check_token, config, token, section, needs_write=needs_write),
+            timeout_exit_code=PreflightFailed.exit_code,
+        )
+        for section, token, needs_write in _configured_tokens(config)
+    ]
+
+
+def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
+    """Yield the configuration key of each token, the token, and whether it needs write access."""
+    if config.cluster.token is not None:
+        yield "cluster.token", config.cluster.token, False
+    for name, vault in config.vaults.items():
+        if vault.storage_box.token is not None and name not in config.shares:
+            yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
+    if config.drills.token is not None:
+        yield "drills.token", config.drills.token, bool(config.drills.allow)
+    for name, target in config.clusters.items():
+        if target.provider == "hetzner" and target.token is not None:
+            yield f"clusters.{name}.token", target.token, True
+
+
+def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> CheckNote:
+    import hcloud
+    import requests
+
+    token = secrets.fetch(secret, section)
+    client = hcloud.Client(
+        token=token,
+        api_endpoint=project.cloud_endpoint(),
+        application_name="drkit",
+        timeout=_TOKEN_TIMEOUT,
+        poll_max_retries=0,
+    )
+    try:
+        with progress.log_duration(logging.getLogger(__name__), "Hetzner: GET /servers, POST /ssh_keys"):
+            servers = client.request("GET", "/servers", params={"per_page": 1})["meta"]["pagination"]["total_entries"]
+            may_write = _has_write_access(client)
+    except hcloud.APIException as error:
+        raise PreflightFailed(
+            f"{section}: Hetzner's API rejected the token: {error.message} ({error.code})",
+            "create a new token in the Hetzner Console: project, Security, API tokens",
+        ) from error
+    except (requests.RequestException, OSError) as error:
+        raise PreflightFailed(
+            f"{section}: Hetzner's API at {project.cloud_endpoint()} does not answer: {error}"
+        ) from error
+    except (KeyError, TypeError, AttributeError) as error:
+        raise PreflightFailed(f"{section}: unexpected response from Hetzner's API: {error!r}") from error
+    summary = f"valid: a project with {servers} servers; {'read and write access' if may_write else 'read-only'}"
+    if needs_write and not may_write:
+        raise PreflightFailed(f"{section}: {summary}", "use a token with the permission Read & Write")
+    excessive = may_write and section == "cluster.token"
+    summary += "; a read-only token would be enough" if excessive else ""
+    return _check_token_scope(config, token, summary) if may_write else CheckNote(summary)
+
+
+def _check_token_scope(config: Config, token: str, summary: str) -> CheckNote:
+    """Warn if the project of a write token contains a vault's Storage Box. Only lists the Storage Boxes."""
+    api = storage_box.connect(token)
+    urls = [vault.url for name, vault in config.vaults.items() if vault.is_remote and name not in config.shares]
+    hint = "move the Storage Box to a Hetzner project of its own; a write token can lift delete protection"
+    try:
+        names = sorted({box.name for url in urls if (box := storage_box.find_storage_box(api, url))})
+    except DrkitError as error:
+        message = f"{summary}; cannot tell whether it can delete the Storage Box: {error.message}"
+        return CheckNote(message, warning=True, hint="run drkit check again")
+    if not names:
+        return CheckNote(summary)
+    return CheckNote(
+        f"{summary}; it can delete Storage Box {', '.join(names)} and all snapshots", warning=True, hint=hint
+    )
+
+
+def _has_write_access(client: hcloud.Client) -> bool:
+    """Test for write access with an invalid request, which cannot create anything.
+
+    The API rejects a read-only token before it validates the request
+    (https://docs.hetzner.cloud/reference/cloud#errors).
+    """
+    import hcloud
+
+    try:
+        client.request("POST", "/ssh_keys", json={})
+    except hcloud.APIException as error:
+        if error.code in _READ_ONLY_CODES:
+            return False
+        if error.code in _INVALID_REQUEST_CODES:
+            return True
+        raise
+    return True

@@ -1,0 +1,232 @@
+"""Checks of supporting services: databases, WAL archiving, metrics, health URLs, scratch server and watchdog."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING
+
+from drkit.cluster.nodes.inventory import cluster_machines, connect_node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.common import process
+from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
+from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
+from drkit.drill.faults import revert_timer
+from drkit.drill.faults.watchdog import watchdog_obstacle
+from drkit.drill.scenario_files import find_scenarios, load_scenarios
+from drkit.providers.hetzner.project import cloud_endpoint
+from drkit.restore.old_cluster import check_health_url
+from drkit.setup.checks.runner import CheckNote, CheckSpec
+from drkit.setup.discover import probe_url
+from drkit.sources.from_config import read_dsn
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.scratch import container, sandbox_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from drkit.common.config.model import Config
+    from drkit.sources.postgres.wal.wal_streams import WalStream
+
+
+_SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
+
+
+def database_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each database with a connection string: login works and a suitable pg_dump exists."""
+    return [
+        CheckSpec(f"database {database.name}", partial(_check_database, config, database))
+        for database in config.databases
+        if isinstance(database, DsnDatabase)
+    ]
+
+
+def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
+    import psycopg
+
+    dsn = read_dsn(database, "databases")
+    try:
+        with dsn.connect() as connection:
+            major = connection.info.server_version // 10000
+    except psycopg.Error as error:
+        raise SourceFailed(
+            f"{dsn.display_name}: {process.tail(str(error))}", "check the dsn, the server and its pg_hba.conf"
+        ) from None
+    program = programs.find_client("pg_dump", major, config.postgresql.bin_dirs)
+    summary = f"{dsn.display_name}: PostgreSQL {major}, dumped with {program}"
+    if missing := programs.missing_clients(major, config.postgresql.bin_dirs):
+        hint = f"install them (Debian: postgresql-client-{major}) or add their directory to postgresql.bin_dirs"
+        return CheckNote(f"{summary}; missing in version {major}: {', '.join(missing)}", warning=True, hint=hint)
+    return with_scratch_warning(config, summary, [major])
+
+
+def with_scratch_warning(config: Config, summary: str, majors: Iterable[int]) -> CheckNote:
+    """Return ``summary``, as a warning if ``verify --deep`` has neither the programs nor an image of a version."""
+    for major in majors:
+        if programs.find_server_bin_dir(major, tuple(config.postgresql.bin_dirs)) is not None:
+            continue
+        image = config.postgresql.scratch_image_for(major)
+        if not (container.engine_version() and container.has_image(image)):
+            return CheckNote(
+                f"{summary}; verify --deep needs PostgreSQL {major}, which is not installed on this machine",
+                warning=True,
+                hint=f"install postgresql-{major} (no service is needed), or run: docker pull {image}",
+            )
+    return CheckNote(summary)
+
+
+def metrics_checks(config: Config) -> list[CheckSpec]:
+    """Return checks of the metrics destinations. They only warn, because jobs run without metrics."""
+    checks = []
+    if config.metrics.push is not None:
+        checks.append(CheckSpec("metrics.push", partial(_check_pushgateway, config.metrics.push), warn_only=True))
+    if config.metrics.textfile is not None:
+        checks.append(CheckSpec("metrics.textfile", partial(_check_textfile, config.metrics.textfile), warn_only=True))
+    return checks
+
+
+def _check_pushgateway(url: str) -> CheckNote:
+    """Query the readiness endpoint (https://github.com/prometheus/pushgateway#management-api)."""
+    response = probe_url(f"{url.rstrip('/')}/-/ready")
+    hint = "" if response.healthy else "check that the Pushgateway is running and reachable from this machine"
+    return CheckNote(f"{url}: {response.message}", warning=not response.healthy, hint=hint)
+
+
+def _check_textfile(path: Path) -> CheckNote:
+    from drkit.service.monitor import prometheus
+
+    prometheus.check_textfile_path(path)
+    if not os.access(path.parent, os.W_OK):
+        return CheckNote(f"{path.parent} is not writable", warning=True, hint="give this user write access")
+    return CheckNote(f"{path} is writable")
+
+
+def health_checks(config: Config) -> list[CheckSpec]:
+    """Return a check for each health URL. A URL that fails today cannot confirm a restore."""
+    address = config.drills.address if config.drills.in_lab else None  # a lab's names do not resolve on the host
+    return [
+        CheckSpec(f"health URL {health.url}", partial(_check_health_url, health.url, address), warn_only=True)
+        for health in config.health
+    ]
+
+
+def _check_health_url(url: str, address: str | None) -> CheckNote:
+    if address:
+        problem = check_health_url(url, address)
+        hint = "deploy the application: drkit lab up --workload" if problem else ""
+        return CheckNote(problem or f"healthy at {address}", warning=bool(problem), hint=hint)
+    response = probe_url(url)
+    hint = "" if response.healthy else "check the application, or correct the URL under health in drkit.yaml"
+    return CheckNote(response.message, warning=not response.healthy, hint=hint)
+
+
+def scratch_checks(config: Config) -> list[CheckSpec]:
+    """Return the check that ``verify --deep`` can start a scratch PostgreSQL server."""
+    return [CheckSpec("scratch PostgreSQL", lambda: _check_scratch_server(config))]
+
+
+def _check_scratch_server(config: Config) -> CheckNote:
+    majors = programs.installed_server_versions(tuple(config.postgresql.bin_dirs))
+    engine = container.engine_version()
+    if not majors:
+        if engine:
+            return CheckNote(f"no server programs; all versions in containers (Docker {engine})")
+        return CheckNote("no server programs, and no container engine", warning=True, hint=_SCRATCH_HINT)
+    try:
+        sandbox = sandbox_command.find_sandbox()
+    except PreflightFailed as error:
+        if engine:
+            return CheckNote(f"all versions in containers (Docker {engine}), because {error.message}")
+        return CheckNote(f"verify --deep will refuse to run: {error.message}", warning=True, hint=error.hint)
+    installed = f"server programs of {', '.join(map(str, majors))}, sandboxed with {sandbox.mechanism} and seccomp"
+    if not sandbox.contains_signals:
+        return CheckNote(
+            f"{installed}; code in a dump could kill other processes of this user",
+            warning=True,
+            hint="install bubblewrap and allow user namespaces, or upgrade to Linux 6.12 or newer",
+        )
+    others = f"other versions in containers (Docker {engine})" if engine else "no container engine for other versions"
+    return CheckNote(f"{installed}; {others}")
+
+
+def drill_checks(config: Config, file: Path | None) -> list[CheckSpec]:
+    """Return the checks for drills. Custom scenarios are looked up next to the configuration ``file``."""
+    if not config.drills.allow:
+        reason = "the lab allows every scenario" if config.drills.in_lab else "no scenario is allowed (drills: allow)"
+        return [CheckSpec("drills", lambda: CheckNote(reason, skipped=True))]
+    code = PreflightFailed.exit_code
+    return [
+        CheckSpec("allowed drills", partial(_check_allowed_scenarios, config, file)),
+        CheckSpec("drill watchdog", partial(_check_watchdog, config), timeout_exit_code=code),
+    ]
+
+
+def _check_allowed_scenarios(config: Config, file: Path | None) -> str:
+    available = {entry.name: entry for entry in find_scenarios(file)}
+    unknown = [name for name in config.drills.allow if name not in available]
+    if unknown:
+        raise ConfigurationError(
+            f"drills.allow: unknown scenario {', '.join(unknown)}", f"choose from: {', '.join(sorted(available))}"
+        )
+    for entry, scenario in load_scenarios(available[name] for name in config.drills.allow):
+        if scenario.lab_only and not config.drills.in_lab:
+            raise ConfigurationError(f"drills.allow: {entry.name} can only run in a lab", "remove it from the list")
+    return ", ".join(config.drills.allow)
+
+
+def _check_watchdog(config: Config) -> CheckNote:
+    host, uses_provider = config.drills.watchdog, config.drills.provider == "hetzner"
+    if host is None:
+        if not uses_provider:
+            return CheckNote("not configured, and not needed without a provider", skipped=True)
+        message = "not configured: drills that power off a node are refused"
+        return CheckNote(
+            message, warning=True, hint="set drills.watchdog to a host with curl and systemd, or to `local`"
+        )
+    if host == LOCAL_WATCHDOG:
+        return CheckNote("this machine")
+    # If the watchdog is a cluster node, use its configured address.
+    addresses = {machine.name: machine.address for machine in cluster_machines(config.cluster, None)}
+    node = connect_node(host, addresses.get(host, host), config.cluster.ssh)
+    try:
+        problem = watchdog_obstacle(node, cloud_endpoint()) if uses_provider else revert_timer.unmet_requirements(node)
+    finally:
+        if isinstance(node, SshNode):
+            node.close()
+    if problem:
+        raise PreflightFailed(f"watchdog {host}: {problem}", "fix this on the host, or choose another host")
+    return CheckNote(f"{host}: reachable and able to revert faults")
+
+
+def replication_checks(config: Config) -> list[CheckSpec]:
+    """Return a check of the privileges, settings and programs for each archived server."""
+    from drkit.sources.postgres.wal.wal_streams import configured_streams
+
+    try:
+        streams = configured_streams(config)
+    except ConfigurationError:  # the database's own check reports the secret
+        return []
+    return [
+        CheckSpec(f"continuous archiving of {stream.name}", partial(_check_wal_stream, stream)) for stream in streams
+    ]
+
+
+def _check_wal_stream(stream: WalStream) -> str | CheckNote:
+    from drkit.sources.postgres.wal.wal_recovery import require_architecture
+
+    with stream.connect() as primary, primary.session() as session:
+        primary.require_safe_settings(session)
+        primary.identify(session)
+        server, received = primary.profile(session), primary.received_lsn(session)
+    for program in ("pg_receivewal", "pg_basebackup"):
+        programs.find_client(program, server.major, primary.bin_dirs)
+    require_architecture(stream.name, server)
+    if not (programs.find_server_bin_dir(server.major, primary.bin_dirs) or container.engine_version()):
+        raise PreflightFailed(
+            f"a recovery needs the server programs of PostgreSQL {server.major}, or Docker",
+            f"install either (Debian: postgresql-{server.major})",
+        )
+    if received is None:
+        return CheckNote("no archiver is connected", warning=True, hint="start it: drkit schedule run")
+    return f"streaming through the slot {primary.slot}"

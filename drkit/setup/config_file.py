@@ -1,0 +1,429 @@
+"""Render and write a commented ``drkit.yaml``, and create the credentials that it refers to.
+
+The file contains references to secrets, never their values. Unknown and guessed settings are commented out. Names from
+the cluster and the provider are untrusted, and are escaped.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shlex
+from secrets import token_hex
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from drkit.common import process, state
+from drkit.common.errors import ConfigurationError, UsageError
+from drkit.common.text_format import printable, wrap_line
+from drkit.setup.discover import (
+    AUTHORIZED_KEYS_FILE,
+    PASSPHRASE_FILE,
+    PLACEHOLDER_VAULT_URL,
+    SSH_KEY_FILE,
+    TOKEN_VARIABLE,
+    DiscoveredNode,
+)
+from drkit.vault.points.archive_names import slug
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin
+
+
+SCHEMA_FILE = "drkit.schema.json"
+
+_MAX_NAME_LENGTH = 63
+_WIDTH, _COMMENT_COLUMN = 80, 24
+_TOKEN = f"{{env: {TOKEN_VARIABLE}}}"
+
+_PLAIN_SCALAR = re.compile(r"[A-Za-z/~][A-Za-z0-9._/-]*")
+# YAML 1.1 or 1.2 reads these as booleans or null.
+_YAML_KEYWORDS = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null", "~"})
+_ESCAPES = {'"': '\\"', "\\": "\\\\"}
+_ONE_BYTE, _TWO_BYTES = 0xFF, 0xFFFF
+_SURROGATES = range(0xD800, 0xE000)
+
+_CHANGE_VAULTS_NOTE = "CHANGE the addresses: a Storage Box's sub-account (ssh://USER@HOST:23/./DIR), or a directory."
+_CREDENTIALS_NOTE = (
+    "Each vault has its own credentials. `drkit init --make-passphrase` creates them beside this file."
+    " Keep a copy of the passphrases outside the cluster: without them no backup can be opened."
+)
+_AUTHORIZED_KEYS_NOTE = (
+    "Add the lines of vaults.authorized_keys to .ssh/authorized_keys on the Storage Box. They restrict each key to"
+    " `borg serve --append-only`. Do not use install-ssh-key: its block `---- BEGIN SSH2 PUBLIC KEY ----` lets the key"
+    " delete all backups over SFTP on port 22. To free space, prune from another machine with ssh: {prune_key: FILE}."
+)
+
+_RANDOM_BYTES = 32
+_STORAGE_BOX_PORT = 23
+
+
+def render_config(discovery: DiscoveredCluster) -> str:
+    """Return the text of a valid ``drkit.yaml`` for the discovered cluster."""
+    sections = (
+        _header(discovery),
+        _cluster_section(discovery),
+        _vaults_section(discovery),
+        _signing_section(),
+        _databases_section(discovery),
+        *(() if discovery.database else (_health_section(discovery.health_urls), _drills_section(discovery))),
+        _escrow_section(),
+        _notify_section(),
+        _metrics_section(),
+        _clusters_section(discovery),
+    )
+    return "\n\n".join("\n".join(section) for section in sections) + "\n"
+
+
+def _line(text: str, comment: str) -> str:
+    """Return a setting with its comment: beside it if both fit on one line, otherwise above it."""
+    line = f"{text.ljust(_COMMENT_COLUMN)}  # {_one_line(comment)}"
+    if len(line) <= _WIDTH:
+        return line
+    setting = text.removeprefix("# ")
+    return f"{yaml_comment(comment, len(setting) - len(setting.lstrip()))}\n{text}"
+
+
+def _disabled(text: str, comment: str) -> str:
+    return _line(f"# {text}", comment)
+
+
+def _flow_list(names: Iterable[object]) -> str:
+    return f"[{', '.join(map(yaml_scalar, names))}]"
+
+
+def _header(discovery: DiscoveredCluster) -> Iterator[str]:
+    yield f"# yaml-language-server: $schema={SCHEMA_FILE}"
+    yield "# drkit configuration, written by `drkit init`. Test it with `drkit check`."
+    yield "# Refer to secrets as {file: PATH} (relative to this file, mode 0600),"
+    yield "# {env: NAME} or {command: COMMAND}."
+    if discovery.missing:
+        yield "#"
+        yield "# Not found:"
+    for item in discovery.missing:
+        yield yaml_comment(f"- {item.subject}: {item.reason}" + (f" ({item.hint})" if item.hint else ""))
+
+
+def _cluster_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    yield _line("cluster:", "the name of this setup" if discovery.database else "the cluster to back up")
+    yield _line(
+        f"  name: {yaml_scalar(discovery.name[:_MAX_NAME_LENGTH] or 'k3s')}", "part of archive names: do not change it"
+    )
+    if discovery.database:
+        return
+    if discovery.kubeconfig is not None:
+        yield _line(f"  kubeconfig: {yaml_scalar(discovery.kubeconfig)}", "permissions: drkit/cluster/rbac*.yaml")
+    else:
+        yield _disabled("  kubeconfig: kubeconfig", "a file, or `ssh` to use a server's admin account")
+    yield _line(f"  ssh: {_format_login(discovery.login)}", "root login for all nodes")
+    servers = [node for node in discovery.machines if node.is_server]
+    if servers:
+        yield _line("  servers:", "control plane nodes; agents are discovered through the API")
+        for node in servers:
+            yield _line(f"    - {_format_node(node)}", node.ssh_error or "SSH works")
+    else:
+        yield _disabled("  servers: [{name: k3s-1, address: 192.0.2.1}]", "control plane nodes")
+    agents = [node for node in discovery.machines if not node.is_server]
+    for node in agents:
+        yield yaml_comment(f"agent {node.name} at {node.address}: {node.ssh_error or 'SSH works'}", 2)
+    if discovery.project is not None:
+        yield _line(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
+    else:
+        yield _disabled(f"  token: {_TOKEN}", "Hetzner Cloud API token; read-only is enough")
+
+
+def _format_login(login: SshLogin) -> str:
+    parts = [("user", login.user), ("key", login.key), ("known_hosts", login.known_hosts)]
+    entries = [f"{key}: {yaml_scalar(value)}" for key, value in parts if value]
+    return "{" + ", ".join([*entries, *([f"port: {login.port}"] if login.port else [])]) + "}"
+
+
+def _format_node(machine: DiscoveredNode) -> str:
+    return f"{{name: {yaml_scalar(machine.name)}, address: {yaml_scalar(machine.address)}}}"
+
+
+def _vaults_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    address = discovery.vault
+    remote = (address or PLACEHOLDER_VAULT_URL).startswith("ssh://")
+    yield _line("vaults:", "where backups are stored")
+    if not address:
+        yield yaml_comment(_CHANGE_VAULTS_NOTE, 2)
+    yield yaml_comment(_CREDENTIALS_NOTE, 2)
+    if remote:
+        yield yaml_comment(_AUTHORIZED_KEYS_NOTE, 2)
+    base = (address or PLACEHOLDER_VAULT_URL).rstrip("/")
+    cluster = _vault_settings(base, "cluster", "0 3 * * *")
+    if discovery.kubeconfig is not None or discovery.machines:
+        yield from _vault_entry("cluster", "datastore, servers' files, objects, topology", cluster, remote=remote)
+    elif not discovery.database:
+        yield _disabled("  cluster:", "needed once you set cluster.kubeconfig")
+        yield from (f"#     {setting}" for setting in cluster)
+    yield from _vault_entry("databases", "PostgreSQL", _vault_settings(base, "databases", "0 */6 * * *"), remote=remote)
+
+
+def _vault_settings(base: str, name: str, schedule: str) -> dict[str, str]:
+    """Return each setting of a vault with its comment."""
+    settings = {
+        f"url: {yaml_scalar(f'{base}/{name}')}": "a Borg repository; the first backup creates it",
+        f"passphrase: {{file: {PASSPHRASE_FILE.format(vault=name)}}}": "decrypts the repository",
+        "keep: {daily: 7, weekly: 4}": "how many recovery points `drkit prune` keeps",
+        f'schedule: "{schedule}"': "backup times for `drkit schedule run`, in UTC",
+    }
+    if base.startswith("ssh://"):
+        login = f"key: {SSH_KEY_FILE.format(vault=name)}, known_hosts: known_hosts"
+        settings[f"ssh: {{{login}}}"] = "an append-only key for this vault"
+    return settings
+
+
+def _vault_entry(name: str, contents: str, settings: dict[str, str], *, remote: bool) -> Iterator[str]:
+    yield _line(f"  {name}:", contents)
+    yield from (_line(f"    {setting}", comment) for setting, comment in settings.items())
+    if remote:
+        yield _disabled("    remote_path: borg-1.4", "remote Borg program; a Storage Box has several")
+        yield _disabled("    storage_box: {token: {file: storage-box.token}}", "read-only: fill level, snapshot plan")
+    else:
+        yield _disabled("    offsite: true", "only if this directory is not on a machine that is backed up")
+
+
+def _signing_section() -> Iterator[str]:
+    yield _line("signing_key: {file: signing.key}", "signs recovery points; the first backup creates it")
+
+
+def _databases_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    if discovery.postgres:
+        yield "# All databases of all CloudNativePG clusters are backed up. Found so far:"
+    for cluster in discovery.postgres:
+        description = f"{cluster.name}: {', '.join(cluster.databases)}" if cluster.databases else cluster.name
+        yield yaml_comment(f"- {description}")
+    yield _line("databases:", "those outside the cluster; options for those inside")
+    if discovery.database:
+        entry = f"name: {yaml_scalar(discovery.database)}, dsn: {{file: {yaml_scalar(dsn_file(discovery.database))}}}"
+        yield _line(f"  - {{{entry}}}", "the file has the connection string")
+    yield _disabled("  - {name: billing, dsn: {env: BILLING_DSN}}", "any PostgreSQL by its connection string")
+    if not discovery.database:
+        yield _disabled("  - {cnpg: postgres/main-db, read_from: replica}", "add databases: [a, b] to select a subset")
+
+
+def dsn_file(database: str) -> str:
+    """Return the name of the file with a database's connection string."""
+    return f"{slug(database)}.dsn"
+
+
+def _health_section(probes: Iterable[ProbedUrl]) -> Iterator[str]:
+    ordered = sorted(probes, key=lambda probe: not probe.healthy)
+    yield _line("health:", "URLs that must respond after a restore and during drills")
+    for probe in ordered:
+        entry = f"  - {{url: {yaml_scalar(probe.url)}}}"
+        if probe.healthy:
+            yield _line(entry, probe.message)
+        else:
+            # Line breaks in the URL are already escaped, so they cannot end the comment.
+            yield _disabled(entry, f"guessed from an Ingress; {probe.message}")
+    if not ordered:
+        yield _disabled("  - {url: https://example.org/health}", "ideally one that also tests the database")
+
+
+def _drills_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    yield _line("drills:", "fault injection with `drkit drill`")
+    yield _line("  allow: []", "scenarios allowed on this cluster; see `drkit drill list`")
+    project = discovery.project
+    if project is None:
+        yield _disabled("  provider: hetzner", "powers servers off and on; needs a token")
+        yield _disabled(f"  token: {_TOKEN}", "needs Read & Write")
+    else:
+        yield _line("  provider: hetzner", "powers servers off and on")
+        yield _line(f"  token: {_TOKEN}", "needs Read & Write")
+        if project.balancer_address:
+            yield _disabled(
+                f"  address: {yaml_scalar(project.balancer_address)}", "send HTTP probes here, bypassing DNS"
+            )
+    yield _disabled("  watchdog: admin-host", "reverts faults on other hosts; `local` for this machine")
+    yield _disabled("  hours: 01:00-05:00 Europe/Berlin", "when drills may start")
+    if len(discovery.postgres) == 1 and _is_cnpg(discovery.postgres[0].name):
+        yield _line(f"  database: {yaml_scalar(discovery.postgres[0].name)}", "where probes read and write")
+    else:
+        yield _disabled("  database: postgres/main-db", "where probes read and write, if there are several")
+
+
+def _is_cnpg(name: str) -> bool:
+    namespace, slash, cluster = name.partition("/")
+    return bool(namespace and slash and cluster and "/" not in cluster)
+
+
+def _escrow_section() -> Iterator[str]:
+    yield _line("escrow:", "encrypted copy of all keys: `drkit keys export`")
+    yield _line("  recipients: []", "SSH or age public keys; keep private keys elsewhere")
+
+
+def _notify_section() -> Iterator[str]:
+    yield _disabled("notify: {urls: [{env: NOTIFY_URL}]}", "failure notifications; test with `drkit notify --test`")
+
+
+def _metrics_section() -> Iterator[str]:
+    yield _disabled(
+        "metrics: {push: http://pushgateway:9091}", "after each job of `drkit schedule`; or textfile: NAME.prom"
+    )
+
+
+def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
+    """Yield the restore targets. Nodes have no addresses, because a restore replaces them."""
+    servers = [node.name for node in discovery.machines if node.is_server]
+    agents = [node.name for node in discovery.machines if not node.is_server]
+    yield _line("clusters:", "restore targets: clusters, or single databases")
+    entry = f"{{name: {yaml_scalar(discovery.database or 'billing')}, dsn: {{env: SPARE_DSN}}}}"
+    yield _disabled(f"  spare: {{databases: [{entry}]}}", "a new or empty database: `drkit restore --to spare`")
+    if discovery.database:
+        return
+    if discovery.project is None or not servers:
+        yield _disabled("  new-cluster:", "any name: `drkit restore --to new-cluster`")
+        yield _disabled("    provider: ssh", "existing hosts; `hetzner` creates them and needs a token")
+        yield _disabled("    servers: [{name: k3s-1, address: 198.51.100.1}]", "control plane nodes")
+        yield _disabled("    agents: []", "worker nodes")
+        return
+    yield _line("  new-cluster:", "any name: `drkit restore --to new-cluster`")
+    yield from _hetzner_target(discovery.project, servers, agents)
+    if not discovery.login.key:
+        yield _disabled("    ssh: {key: ~/.ssh/id_ed25519}", "CHANGE: required; the SSH key for new servers")
+
+
+def _hetzner_target(project: DiscoveredProject, servers: list[str], agents: list[str]) -> Iterator[str]:
+    yield _line("    provider: hetzner", "creates servers, network, firewall and load balancer")
+    yield _line(f"    token: {_TOKEN}", "needs Read & Write")
+    for key, value, comment in (
+        ("server_type", project.server_type, "type of the new servers; same as now"),
+        ("location", project.location, "location of the new servers; same as now"),
+        ("image", project.image, "operating system; same as now"),
+        ("load_balancer", project.load_balancer, "reused if it exists, otherwise recreated"),
+        ("network", project.network, "reused if it exists, otherwise recreated"),
+    ):
+        if value:
+            yield _line(f"    {key}: {yaml_scalar(value)}", comment)
+        else:
+            yield _disabled(f"    {key}: …", comment.partition(";")[0])
+    yield _line(f"    servers: {_flow_list(servers)}", "control plane nodes")
+    yield _line(f"    agents: {_flow_list(agents)}", "worker nodes")
+    yield _disabled("    alternatives: [{location: fsn1}]", "fallbacks if the server type is sold out")
+    yield _disabled(f"    dns: {_flow_list(project.zones)}", "DNS names to point at the new cluster as the last step")
+
+
+def yaml_scalar(text: object) -> str:
+    """Format a value as a YAML string, quoted if necessary. Lone surrogates are replaced."""
+    plain = str(text)
+    if _PLAIN_SCALAR.fullmatch(plain) and plain.lower() not in _YAML_KEYWORDS:
+        return plain
+    return f'"{"".join(map(_escape, plain))}"'
+
+
+def _escape(character: str) -> str:
+    if character in _ESCAPES:
+        return _ESCAPES[character]
+    code = ord(character)
+    if code in _SURROGATES:
+        return "\N{REPLACEMENT CHARACTER}"
+    if character.isprintable():
+        return character
+    if code <= _ONE_BYTE:
+        return f"\\x{code:02x}"
+    return f"\\u{code:04x}" if code <= _TWO_BYTES else f"\\U{code:08x}"
+
+
+def yaml_comment(text: str, indent: int = 0) -> str:
+    """Format text as a YAML comment, wrapped to 80 columns."""
+    prefix = " " * indent + "# "
+    return "\n".join(prefix + line for line in wrap_line(_one_line(text), _WIDTH - len(prefix), 0))
+
+
+def _one_line(text: str) -> str:
+    return printable(" ".join(text.split()))
+
+
+def write_config(path: Path, text: str, *, force: bool) -> None:
+    """Write the configuration file atomically.
+
+    Raises:
+        UsageError: the file exists and ``force`` is false.
+        ConfigurationError: the file cannot be written.
+    """
+    if not force and (path.exists() or path.is_symlink()):
+        raise file_exists_error(path)
+    temporary = path.with_name(f".{path.name}.{token_hex(8)}")
+    try:
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            temporary.write_text(text, encoding="utf-8")
+            if force:
+                temporary.replace(path)
+            else:
+                os.link(temporary, path)  # unlike a rename, this fails if the file appeared meanwhile
+        except FileExistsError as error:
+            raise file_exists_error(path) from error
+        finally:
+            temporary.unlink(missing_ok=True)
+    except OSError as error:
+        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
+
+
+def file_exists_error(path: Path) -> UsageError:
+    """Return the error for a configuration file that already exists."""
+    return UsageError(f"{path} already exists", "choose another file with --to, or overwrite it with --force")
+
+
+def make_credentials(directory: Path, url: str, vaults: Sequence[str]) -> dict[Path, bool]:
+    """Create a passphrase for each vault below ``url`` and, for remote vaults, SSH keys and their authorized_keys.
+
+    Returns:
+        Each file, and whether it was created. Existing credentials are kept.
+    """
+    passphrases = [directory / PASSPHRASE_FILE.format(vault=vault) for vault in vaults]
+    files = {path: make_passphrase(path) for path in passphrases}
+    if not url.startswith("ssh://"):
+        return files
+    lines = []
+    for vault in vaults:
+        key = directory / SSH_KEY_FILE.format(vault=vault)
+        files[key] = not key.exists()
+        if files[key]:
+            _ssh_keygen(key, "-q", "-t", "ed25519", "-N", "", "-C", f"drkit-{vault}")
+        lines.append(authorized_key(f"{url.rstrip('/')}/{vault}", _ssh_keygen(key, "-y", "-P", "")))
+    state.write_durably(directory / AUTHORIZED_KEYS_FILE, "".join(lines))
+    return files | {directory / AUTHORIZED_KEYS_FILE: True}
+
+
+def authorized_key(url: str, public_key: str) -> str:
+    """Return the line for authorized_keys that lets a key append to the repository at ``url``, and nothing else."""
+    parts = urlsplit(url)
+    program = "borg-1.4" if parts.port == _STORAGE_BOX_PORT else "borg"
+    path = parts.path.removeprefix("/./").removeprefix("/~/")
+    command = shlex.join([program, "serve", "--append-only", "--restrict-to-repository", path]).replace('"', '\\"')
+    return f'restrict,command="{command}" {public_key.strip()}\n'
+
+
+def _ssh_keygen(key: Path, *options: str) -> str:
+    result = process.run(["ssh-keygen", *options, "-f", str(key)], deadline=30, env=process.clean_environment())
+    if result.status != 0:
+        raise ConfigurationError(f"ssh-keygen failed for {key}: {process.tail(result.stderr)}", "move the file away")
+    return result.stdout.decode()
+
+
+def make_passphrase(path: Path) -> bool:
+    """Create a file with a random passphrase and mode 0600. Return False if the file already exists.
+
+    Raises:
+        ConfigurationError: the file cannot be written.
+    """
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        return False
+    except OSError as error:
+        raise ConfigurationError(f"{path}: cannot be written: {error.strerror}") from error
+    with os.fdopen(fd, "w", encoding="ascii") as file:
+        file.write(secrets.token_urlsafe(_RANDOM_BYTES) + "\n")
+        file.flush()
+        os.fsync(file.fileno())
+    return True

@@ -1,0 +1,398 @@
+"""Discover the cluster's nodes, databases, health URLs and Hetzner project for ``drkit init``.
+
+Discovery is read-only and uses short timeouts. Anything that is missing or unreachable is recorded in the result, which
+contains no secrets. The field names of the result are the keys of ``drkit init --json``.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import KW_ONLY, dataclass, field, replace
+from itertools import repeat
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import urllib3
+from urllib3.exceptions import HTTPError
+
+from drkit.cluster import cnpg
+from drkit.cluster.k3s import KUBECONFIG
+from drkit.cluster.kube import client, fields, kubeconfig
+from drkit.cluster.kube.api import list_items
+from drkit.cluster.kube.transport import RequestLimits
+from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.ssh import SshNode
+from drkit.cluster.nodes.ssh_connection import default_key_files
+from drkit.common import process
+from drkit.common.config.sections import SshConfig
+from drkit.common.errors import DrkitError
+from drkit.common.redaction import register_secret
+from drkit.providers.hetzner import project
+from drkit.sources.postgres import cnpg_databases
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from typing import TypeVar
+
+    from drkit.cluster.cnpg import PostgresCluster
+    from drkit.cluster.kube.api import Object
+    from drkit.cluster.kube.client import HttpApi
+    from drkit.cluster.nodes.inventory import ClusterMember
+
+    T = TypeVar("T")
+
+
+TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token
+PASSPHRASE_FILE, SSH_KEY_FILE = "{vault}.passphrase", "{vault}.ssh-key"
+AUTHORIZED_KEYS_FILE = "vaults.authorized_keys"
+PLACEHOLDER_VAULT_URL = "ssh://u0-sub1@u0-sub1.your-storagebox.de:23/./drkit"
+
+_API_LIMITS = RequestLimits(connections=4, rate=50.0, connect_seconds=3.0, read_seconds=10.0, attempts=1)
+_LOGIN_SECONDS = 20.0
+_MAX_WORKERS = 8
+_KUBECONFIG_VARIABLE = "KUBECONFIG"
+_INGRESSES = "/apis/networking.k8s.io/v1/ingresses"
+
+_MAX_URLS = 50
+"""A sample is enough in a cluster with one host name per tenant."""
+_HTTP_TIMEOUT = 3.0
+_HEALTHY_STATUSES = range(200, 400)
+
+
+@dataclass(frozen=True)
+class SshLogin:
+    """SSH settings for the nodes. Unset values use OpenSSH's defaults."""
+
+    user: str = "root"
+    key: Path | None = None
+    known_hosts: Path | None = None
+    port: int | None = None
+
+
+@dataclass(frozen=True)
+class DiscoveredNode:
+    """A cluster node. ``ssh_error`` is empty if login works."""
+
+    name: str
+    address: str
+    _: KW_ONLY
+    is_server: bool
+    ssh_error: str = ""
+
+
+@dataclass(frozen=True)
+class DiscoveredPostgres:
+    """A CloudNativePG cluster (``namespace/name``), with its databases if they could be listed."""
+
+    name: str
+    databases: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class ProbedUrl:
+    """The result of requesting a URL. ``message`` describes the response."""
+
+    url: str
+    _: KW_ONLY
+    healthy: bool
+    message: str
+
+
+@dataclass(frozen=True)
+class DiscoveredProject:
+    """The cluster's Hetzner Cloud resources and DNS zones. Missing or ambiguous values are empty."""
+
+    server_type: str = ""
+    location: str = ""
+    image: str = ""
+    load_balancer: str = ""
+    balancer_address: str = ""
+    network: str = ""
+    zones: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class FailedLookup:
+    """An item that could not be discovered, with the reason and a hint."""
+
+    subject: str
+    reason: str
+    hint: str = ""
+
+
+@dataclass(frozen=True)
+class DiscoveredCluster:
+    """The result of discovery. ``vault`` is the parent location of the vaults, if the user gave one."""
+
+    name: str
+    kubeconfig: Path | None = None
+    login: SshLogin = SshLogin()
+    machines: tuple[DiscoveredNode, ...] = ()
+    postgres: tuple[DiscoveredPostgres, ...] = ()
+    health_urls: tuple[ProbedUrl, ...] = ()
+    project: DiscoveredProject | None = None
+    vault: str = ""
+    missing: tuple[FailedLookup, ...] = ()
+    database: str = ""
+    """The name of the only database, in a setup without a cluster."""
+
+
+@dataclass(frozen=True)
+class InitOptions:
+    """The options of ``drkit init``.
+
+    Attributes:
+        kubeconfig: None searches the default locations.
+        environment: the source of $KUBECONFIG, $HOME and $HCLOUD_TOKEN.
+    """
+
+    name: str = "k3s"
+    kubeconfig: Path | None = None
+    login: SshLogin = field(default_factory=SshLogin)
+    vault: str = ""
+    environment: Mapping[str, str] = field(default_factory=lambda: os.environ, repr=False)
+
+
+class _Search:
+    """Collects failed lookups in order."""
+
+    def __init__(self) -> None:
+        self.missing: list[FailedLookup] = []
+
+    def attempt(self, subject: str, lookup: Callable[[], T], default: T) -> T:
+        """Return the result of ``lookup``. If it fails, record the failure and return ``default``."""
+        try:
+            return lookup()
+        except DrkitError as error:
+            self.missing.append(FailedLookup(subject, error.message, error.hint))
+        except process.DeadlineExceeded as error:
+            self.missing.append(FailedLookup(subject, str(error)))
+        return default
+
+
+def discover_cluster(options: InitOptions) -> DiscoveredCluster:
+    """Discover everything that can be found, and record the rest as missing."""
+    search = _Search()
+    file, kube = _find_api(options, search)
+    node_objects: list[Object] = search.attempt("nodes", lambda: inventory.list_nodes(kube), []) if kube else []
+    members = inventory.merge_members((), node_objects)
+    machines = _discover_nodes(members, options.login, search)
+    login = options.login
+    if machines and login.key is None:
+        reached = [member for member, machine in zip(members, machines, strict=True) if not machine.ssh_error]
+        login = replace(login, key=_find_key_file(reached, login, search))
+    cloud_project = _discover_project(options, machines, search)
+    postgres: tuple[DiscoveredPostgres, ...] = ()
+    probes: tuple[ProbedUrl, ...] = ()
+    if kube:
+        postgres = _discover_postgres(kube, search)
+        probes = _discover_health_urls(kube, search)
+    return DiscoveredCluster(
+        options.name,
+        file,
+        login,
+        machines,
+        postgres,
+        probes,
+        cloud_project,
+        options.vault,
+        tuple(search.missing),
+    )
+
+
+def kubeconfig_candidates(options: InitOptions) -> tuple[Path, ...]:
+    """Return the paths to search for a kubeconfig, in order."""
+    if options.kubeconfig is not None:
+        return (options.kubeconfig,)
+    paths = options.environment.get(_KUBECONFIG_VARIABLE, "")
+    if paths:
+        return tuple(Path(path) for path in paths.split(os.pathsep) if path)
+    home = options.environment.get("HOME", "")
+    return (*((Path(home) / ".kube/config",) if home else ()), Path(KUBECONFIG))
+
+
+def _find_api(options: InitOptions, search: _Search) -> tuple[Path | None, HttpApi | None]:
+    """Return the first working kubeconfig and its client, or else the first existing one and None."""
+    existing = [path for path in kubeconfig_candidates(options) if path.exists()]
+    if not existing:
+        searched = ", ".join(map(str, kubeconfig_candidates(options)))
+        hint = "copy /etc/rancher/k3s/k3s.yaml from a server, mode 0600, and put the server's address into it"
+        search.missing.append(FailedLookup("kubeconfig", f"looked for {searched}", hint))
+        return None, None
+    for file in existing:
+        kube = search.attempt(f"kubeconfig {file}", lambda file=file: _connect(file), None)  # type: ignore[misc]
+        if kube is not None:
+            return file.absolute(), kube
+    return existing[0].absolute(), None
+
+
+def _connect(file: Path) -> HttpApi:
+    kube = client.connect(kubeconfig.load_kubeconfig(file), _API_LIMITS)
+    kube.get("/version")
+    return kube
+
+
+def _discover_nodes(
+    cluster_members: Sequence[ClusterMember], login: SshLogin, search: _Search
+) -> tuple[DiscoveredNode, ...]:
+    """Test root login on all nodes concurrently."""
+    with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
+        problems = list(pool.map(lambda member: _test_login(member, login), cluster_members))
+    discovered = []
+    for member, problem in zip(cluster_members, problems, strict=True):
+        discovered.append(
+            DiscoveredNode(
+                member.name, member.address, is_server=member.is_server, ssh_error=problem.reason if problem else ""
+            )
+        )
+        if problem is not None:
+            search.missing.append(problem)
+    return tuple(discovered)
+
+
+def _find_key_file(reached: Sequence[ClusterMember], login: SshLogin, search: _Search) -> Path | None:
+    """Return the file in ``~/.ssh`` that logs in to all reached nodes. The escrow bundle needs a named file."""
+    with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
+        for file in default_key_files() if reached else ():
+            if not any(pool.map(_test_login, reached, repeat(replace(login, key=file)))):
+                return file
+    hint = "set cluster.ssh.key to the private key's file, or the escrow bundle will be incomplete"
+    search.missing.append(FailedLookup("SSH key", "no default key in ~/.ssh logs in to the nodes", hint))
+    return None
+
+
+def _test_login(member: ClusterMember, login: SshLogin) -> FailedLookup | None:
+    subject = f"SSH to {member.name}"
+    ssh = SshConfig(user=login.user or None, key=login.key, known_hosts=login.known_hosts, port=login.port)
+    node = connect_node(member.name, member.address, ssh)
+    try:
+        result = node.run(["id", "-u"], deadline=_LOGIN_SECONDS)
+    except DrkitError as error:
+        return FailedLookup(subject, error.message, error.hint)
+    except process.DeadlineExceeded as error:
+        return FailedLookup(subject, str(error))
+    finally:
+        if isinstance(node, SshNode):
+            node.close()
+    if result.stdout.strip() != b"0":
+        return FailedLookup(subject, "the SSH user is not root", "log in as root: --ssh-user root")
+    return None
+
+
+def _discover_postgres(kube: HttpApi, search: _Search) -> tuple[DiscoveredPostgres, ...]:
+    clusters: list[PostgresCluster] = search.attempt("CloudNativePG", lambda: cnpg.list_clusters(kube), [])
+    with ThreadPoolExecutor(_MAX_WORKERS, "discover") as pool:
+        return tuple(pool.map(lambda cluster: _discover_databases(kube, cluster, search), clusters))
+
+
+def _discover_databases(kube: HttpApi, cluster: PostgresCluster, search: _Search) -> DiscoveredPostgres:
+    """List a cluster's databases if its primary is available, without waiting for a failover."""
+
+    def query() -> tuple[str, ...]:
+        primary = cnpg.current_primary(kube, cluster)
+        return () if isinstance(primary, str) else tuple(cnpg_databases.list_databases(kube, cluster))
+
+    return DiscoveredPostgres(str(cluster), search.attempt(f"databases of {cluster}", query, ()))
+
+
+def _discover_health_urls(kube: HttpApi, search: _Search) -> tuple[ProbedUrl, ...]:
+    ingresses: list[Object] = search.attempt("Ingresses", lambda: list_items(kube, _INGRESSES), [])
+    return probe_ingresses(ingresses)
+
+
+def _discover_project(
+    options: InitOptions, machines: Sequence[DiscoveredNode], search: _Search
+) -> DiscoveredProject | None:
+    token = options.environment.get(TOKEN_VARIABLE, "")
+    if not token:
+        hint = f"if the servers are at Hetzner: export {TOKEN_VARIABLE}=…, and run it again"
+        search.missing.append(FailedLookup("Hetzner Cloud project", f"${TOKEN_VARIABLE} is not set", hint))
+        return None
+    register_secret(token)
+    resources = search.attempt(
+        "Hetzner Cloud project", lambda: project.read_project(token, project.cloud_endpoint()), None
+    )
+    matched = None if resources is None else match_project(resources, machines)
+    if resources is not None and matched is None:
+        search.missing.append(
+            FailedLookup("Hetzner Cloud project", "none of its servers belongs to the cluster", "check the token")
+        )
+    return matched
+
+
+def ingress_urls(ingresses: Iterable[Object]) -> tuple[str, ...]:
+    """Return a sorted URL for each Ingress host, skipping wildcards and invalid names."""
+    addresses = set()
+    for ingress in ingresses:
+        tls_hosts = {host for entry in fields.items(ingress, "spec", "tls") for host in fields.items(entry, "hosts")}
+        for rule in fields.items(ingress, "spec", "rules"):
+            host = fields.text(rule, "host")
+            if host and all(part.replace("-", "").isalnum() and part.isascii() for part in host.split(".")):
+                addresses.add(f"{'https' if host in tls_hosts else 'http'}://{host}/")
+    return tuple(sorted(addresses))
+
+
+def probe_ingresses(ingresses: Iterable[Object]) -> tuple[ProbedUrl, ...]:
+    """Request the URL of each Ingress host once."""
+    with ThreadPoolExecutor(_MAX_WORKERS, "health_urls") as pool:
+        return tuple(pool.map(probe_url, ingress_urls(ingresses)[:_MAX_URLS]))
+
+
+def probe_url(url: str) -> ProbedUrl:
+    """Request a URL once, without following redirects."""
+    try:
+        with urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=_HTTP_TIMEOUT)) as pool:
+            status = pool.request("GET", url, redirect=False, preload_content=False).status
+    except (HTTPError, OSError, ValueError) as error:
+        return ProbedUrl(url, healthy=False, message=f"no response ({type(error).__name__})")
+    return ProbedUrl(url, healthy=status in _HEALTHY_STATUSES, message=f"HTTP {status}")
+
+
+def match_project(resources: project.ProjectResources, machines: Sequence[DiscoveredNode]) -> DiscoveredProject | None:
+    """Return the resources of a Hetzner project that the cluster uses, or None if no server matches a node.
+
+    Servers are matched by name or public address. Malformed API fields count as missing.
+    """
+    names, addresses = {node.name for node in machines}, {node.address for node in machines}
+    servers = [
+        server
+        for server in resources.get("servers", [])
+        if fields.text(server, "name") in names or fields.text(server, "public_net", "ipv4", "ip") in addresses
+    ]
+    if not servers:
+        return None
+    ids = {fields.integer(server, "id") for server in servers}
+    balancer = _single_or_none([item for item in resources.get("load_balancers", []) if ids & _target_ids(item)])
+    networks = {fields.integer(net, "network") for server in servers for net in fields.items(server, "private_net")}
+    network = _single_or_none(
+        [item for item in resources.get("networks", []) if fields.integer(item, "id") in networks]
+    )
+    return DiscoveredProject(
+        server_type=_most_common(fields.text(server, "server_type", "name") for server in servers),
+        location=_most_common(project.server_location(server) for server in servers),
+        image=_most_common(fields.text(server, "image", "name") for server in servers),
+        load_balancer=fields.text(balancer, "name"),
+        balancer_address=fields.text(balancer, "public_net", "ipv4", "ip"),
+        network=fields.text(network, "name"),
+        zones=tuple(sorted(name for zone in resources.get("zones", []) if (name := fields.text(zone, "name")))),
+    )
+
+
+def _target_ids(balancer: Any) -> set[int]:
+    """Return the ids of a load balancer's target servers, including those selected by label."""
+    targets = [
+        target for entry in fields.items(balancer, "targets") for target in (entry, *fields.items(entry, "targets"))
+    ]
+    return {fields.integer(entry, "server", "id") for entry in targets} - {0}
+
+
+def _single_or_none(candidates: list[Any]) -> Any:
+    return candidates[0] if len(candidates) == 1 else None
+
+
+def _most_common(names: Iterable[str]) -> str:
+    counts = Counter(name for name in names if name)
+    return counts.most_common(1)[0][0] if counts else ""

@@ -1,0 +1,281 @@
+"""The steps of ``drkit init``: discover, ask, create credentials, write the configuration, take the first backup."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import typer
+from pydantic import ValidationError
+
+from drkit.cli.backup import back_up
+from drkit.cli.common import print_line, print_lines, print_notice, read_own_config, reporter, show_json
+from drkit.cli.verify import verify
+from drkit.cluster.k3s import KUBECONFIG
+from drkit.common import state
+from drkit.common.config.model import config_schema
+from drkit.common.config.sections import DATABASES, SOURCE_GROUPS, Secret, VaultConfig
+from drkit.common.config.setup_names import find_name_owner
+from drkit.common.errors import ConfigurationError, DrkitError, PreflightFailed, UsageError
+from drkit.common.redaction import register_secret
+from drkit.common.text_format import printable
+from drkit.providers.hetzner.storage_box import connect
+from drkit.setup import config_file, create_storage_box
+from drkit.setup.discover import (
+    AUTHORIZED_KEYS_FILE,
+    PLACEHOLDER_VAULT_URL,
+    DiscoveredCluster,
+    InitOptions,
+    discover_cluster,
+)
+from drkit.sources.postgres.client.connection import Dsn, parse_dsn
+from drkit.vault.borg import require_creatable
+
+_DSN_VARIABLE = "DATABASE_URL"
+_NAME = re.compile(r"\w[\w.-]{0,62}")
+_DSN_FORM = "postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
+
+
+@dataclass(frozen=True, kw_only=True)
+class InitRequest:
+    """The command line of ``drkit init``. Empty values are asked for on a terminal, and get defaults otherwise."""
+
+    to: Path
+    options: InitOptions
+    database: str
+    storage_box: str
+    make_passphrase: bool
+    force: bool
+    as_json: bool
+    no_input: bool
+
+    @property
+    def interactive(self) -> bool:
+        return not (self.as_json or self.no_input) and sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def run_init(request: InitRequest) -> None:
+    """Write the configuration and its credentials, and offer the first backup on a terminal."""
+    if not request.force and request.to.exists():
+        raise config_file.file_exists_error(request.to)
+    options = replace(request.options, vault=_vault_location(request.options.vault))
+    token = _storage_box_token(options.vault) if request.storage_box else ""
+    if request.database:
+        discovery = DiscoveredCluster(options.name, vault=options.vault, database=request.database)
+    else:
+        discovery = discover_cluster(options)
+    discovery, dsn = _choose_database(request, discovery)
+    if request.interactive and not (discovery.database or discovery.machines):
+        discovery = _ask_for_cluster(options) or discovery
+    if not request.as_json:
+        _print_discovery(discovery)  # after the question: a user without a cluster needs no hints about one
+    discovery = _choose_name_and_vault(request, discovery)
+    try:
+        discovery, credentials = _create_credentials(request, discovery, dsn=dsn, token=token)
+        state.write_durably(request.to.with_name(config_file.SCHEMA_FILE), json.dumps(config_schema()), mode=0o644)
+    except OSError as error:
+        raise ConfigurationError(f"cannot set up {request.to}: {error}", "choose another place with --to") from error
+    # Last, so that a failed run can be repeated without --force.
+    config_file.write_config(request.to, config_file.render_config(discovery), force=request.force)
+    if request.as_json:
+        created = [str(path) for path, is_new in credentials.items() if is_new]
+        document = json.loads(json.dumps(asdict(discovery), default=str))
+        show_json({"written": str(request.to), "created": created, "found": document})
+    else:
+        _finish(request, discovery, credentials)
+
+
+def _choose_database(request: InitRequest, discovery: DiscoveredCluster) -> tuple[DiscoveredCluster, str]:
+    """Return the setup and, if it is for one database without a cluster, a tested connection string."""
+    if not discovery.database and not _wants_one_database(request, discovery):
+        return discovery, ""
+    text = os.environ.get(_DSN_VARIABLE, "").strip()
+    while True:
+        if not text and request.interactive:
+            print_line("Leave the password out: drkit asks for it without showing it.")
+            text = typer.prompt(f"Connection string ({_DSN_FORM.replace(':PASSWORD', '')})").strip()
+        try:
+            dsn, text = _test_connection(text, ask_password=request.interactive)
+        except DrkitError as error:
+            if not request.interactive:
+                raise
+            print_notice(error.message)
+            text = ""
+        else:
+            reporter().note(f"connected to {dsn.display_name}")
+            name = discovery.database or dsn.database or "postgres"
+            return DiscoveredCluster(discovery.name, vault=discovery.vault, database=name), text
+
+
+def _wants_one_database(request: InitRequest, discovery: DiscoveredCluster) -> bool:
+    if not request.interactive or discovery.machines:
+        return False
+    # With a kubeconfig, the user probably has a cluster that cannot be reached.
+    found = f"no nodes through {discovery.kubeconfig}" if discovery.kubeconfig else "no cluster"
+    return typer.confirm(
+        printable(f"Found {found}. Back up one PostgreSQL database?"), default=not discovery.kubeconfig
+    )
+
+
+def _ask_for_cluster(options: InitOptions) -> DiscoveredCluster | None:
+    """Ask for a kubeconfig until one leads to nodes. Return None if the user continues without one."""
+    question = "Path of the cluster's kubeconfig (empty to skip)"
+    while answer := typer.prompt(question, default="", show_default=False).strip():
+        path = Path(os.path.expanduser(answer))  # noqa: PTH111 - Path.expanduser raises for an unknown user
+        if not os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises in an unreadable directory
+            print_notice(f"{path}: no such file; on a k3s server it is {KUBECONFIG}")
+            continue
+        discovery = discover_cluster(replace(options, kubeconfig=path))
+        if discovery.machines:
+            return discovery
+        failed = [item for item in discovery.missing if item.subject.startswith(("kubeconfig", "nodes"))]
+        reasons = "".join(f": {item.reason}\n{item.hint}" for item in failed[:1])
+        print_notice(f"found no nodes through {path}{reasons}".strip())
+    return None
+
+
+def _test_connection(text: str, *, ask_password: bool) -> tuple[Dsn, str]:
+    """Return a connection string that works, parsed and as text. It includes a password that was asked for."""
+    import psycopg
+    from psycopg.conninfo import make_conninfo
+
+    hint = f"export {_DSN_VARIABLE}={_DSN_FORM}"
+    if not text:
+        raise UsageError(f"--database needs a connection string in ${_DSN_VARIABLE}", hint)
+    dsn = parse_dsn(text, "database")
+    try:
+        dsn.connect().close()
+    except psycopg.Error as error:
+        if ask_password and "no password supplied" in str(error):
+            password = register_secret(typer.prompt("Password (not shown)", hide_input=True))
+            return _test_connection(make_conninfo(text, password=password), ask_password=False)
+        raise ConfigurationError(f"cannot connect to {dsn.display_name}: {error}", hint) from error
+    return dsn, text
+
+
+def _choose_name_and_vault(request: InitRequest, discovery: DiscoveredCluster) -> DiscoveredCluster:
+    name, vault = discovery.name or discovery.database or "k3s", discovery.vault
+    directory = str(request.to.with_name("backups").absolute())
+    if not request.interactive:
+        return replace(discovery, name=name, vault=vault or (directory if discovery.database else ""))
+    if not discovery.name:
+        name = _ask_for_name(name, request.to)
+    while not (vault or request.storage_box):
+        print_line("Backups go to a directory, or to ssh://USER@HOST:PORT/./DIR.")
+        answer = typer.prompt("Store them in", default=directory)
+        try:
+            location = _vault_location(answer.strip())
+            require_creatable(location)
+        except (UsageError, PreflightFailed) as error:
+            print_notice(f"{error.message}\n{error.hint}".strip())
+        else:
+            vault = location
+    return replace(discovery, name=name, vault=vault)
+
+
+def _ask_for_name(default: str, config: Path) -> str:
+    name: str = typer.prompt("Name for these backups", default=default).strip()
+    while True:
+        if not _NAME.fullmatch(name):
+            print_notice("expected a name such as production: up to 63 letters, digits, '.', '_' or '-'")
+        elif owner := find_name_owner(name, besides=config):
+            print_notice(f"{owner[0]} already uses the name {name} on this machine")
+        else:
+            return name
+        name = typer.prompt("Another name").strip()
+
+
+def _vault_location(text: str) -> str:
+    """Validate the vaults' parent location, and make a directory absolute."""
+    if not text:
+        return ""
+    if "://" not in text and ":" in text.partition("/")[0]:  # USER@HOST:DIR would become a local directory
+        raise UsageError("--vault: expected ssh://USER@HOST:PORT/./PATH or a local path")
+    try:
+        vault = VaultConfig(url=text, passphrase=Secret(env="UNUSED"))
+    except ValidationError as error:
+        # The cause quotes the address, which may contain a password.
+        raise UsageError(f"--vault: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
+    return text if vault.is_remote else str(Path(text).expanduser().absolute())
+
+
+def _create_credentials(
+    request: InitRequest, discovery: DiscoveredCluster, *, dsn: str, token: str
+) -> tuple[DiscoveredCluster, dict[Path, bool]]:
+    """Return the setup with its final vault location, and each credential file with whether it is new."""
+    directory, files = request.to.parent, {}
+    vaults = (DATABASES,) if discovery.database else SOURCE_GROUPS
+    if dsn:
+        path = directory / config_file.dsn_file(discovery.database)
+        if path.exists() and path.read_text(encoding="utf-8").strip() != dsn and not request.force:
+            raise config_file.file_exists_error(path)
+        state.write_durably(path, f"{dsn}\n")
+        files[path] = True
+    if request.storage_box:
+        with reporter() as progress:
+            api = connect(token, progress, timeout=600)
+            location = discovery.project.location if discovery.project else ""
+            account = create_storage_box.create_account(api, request.storage_box, discovery.name, location)
+            files |= config_file.make_credentials(directory, account.url, vaults)
+            create_storage_box.install_keys(api, account, directory / AUTHORIZED_KEYS_FILE, directory / "known_hosts")
+            progress.note(f"installed append-only keys for {account.user}; revoke $STORAGE_BOX_TOKEN now")
+        del files[directory / AUTHORIZED_KEYS_FILE]  # nothing is left for the user to upload
+        return replace(discovery, vault=account.url), files
+    if request.make_passphrase or request.interactive or discovery.database:
+        files |= config_file.make_credentials(directory, discovery.vault or PLACEHOLDER_VAULT_URL, vaults)
+    return discovery, files
+
+
+def _finish(request: InitRequest, discovery: DiscoveredCluster, credentials: dict[Path, bool]) -> None:
+    print_lines(f"{'created' if is_new else 'kept'}: {path}" for path, is_new in credentials.items())
+    print_lines([f"written: {request.to}"])
+    if credentials:
+        print_line("copy each *.passphrase file to a safe place: no backup opens without it")
+    keys = request.to.with_name(AUTHORIZED_KEYS_FILE)
+    if keys in credentials:
+        print_lines([f"add the lines of {keys} to .ssh/authorized_keys on the vault's host"])
+    if not discovery.database and not discovery.kubeconfig:
+        print_line("for one PostgreSQL database instead: drkit init --force --database NAME")
+    if keys in credentials or not credentials or not (discovery.database or discovery.machines):
+        print_line("next: review the file, then run: drkit check")
+    elif request.interactive and typer.confirm("Take the first backup now, and test a restore?", default=True):
+        back_up(read_own_config(request.to, claim_name=True)[0], suggest_verify=False)
+        verify(deep=True, config_file=request.to)
+    else:
+        print_line("next: drkit backup")
+
+
+def _storage_box_token(vault: str) -> str:
+    if vault:
+        raise UsageError("--storage-box and --vault both set the location of the vaults", "use one of them")
+    if not (token := os.environ.get("STORAGE_BOX_TOKEN", "").strip()):
+        raise UsageError(
+            "--storage-box needs a Read & Write token in $STORAGE_BOX_TOKEN",
+            "create it in a Hetzner project for backups only: every write token of a project can delete them",
+        )
+    return register_secret(token)
+
+
+def _print_discovery(discovery: DiscoveredCluster) -> None:
+    lines = [f"kubeconfig: {discovery.kubeconfig}"] if discovery.kubeconfig else []
+    for node in discovery.machines:
+        role = "server" if node.is_server else "agent"
+        lines.append(f"{role}: {node.name} at {node.address}{'' if node.ssh_error else ', SSH works'}")
+    if discovery.machines and discovery.login.key:
+        lines.append(f"SSH key: {discovery.login.key}")
+    lines += [
+        f"PostgreSQL: {cluster.name}: {', '.join(cluster.databases) or 'databases unknown'}"
+        for cluster in discovery.postgres
+    ]
+    lines += [f"health URL: {probe.url}: {probe.message}" for probe in discovery.health_urls]
+    if discovery.project is not None:
+        lines.append(f"Hetzner: {discovery.project.server_type} in {discovery.project.location}")
+    for item in discovery.missing:
+        lines.append(f"not found: {item.subject}: {' '.join(item.reason.split())}")
+        if item.hint:
+            lines.append(f"    hint: {item.hint}")
+    print_lines(map(printable, lines))

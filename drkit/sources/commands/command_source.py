@@ -1,0 +1,93 @@
+"""Source ``command``: the output of a command in a workload's pod, such as the dump of a MariaDB server."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import list_if_served
+from drkit.common.errors import SourceFailed
+from drkit.sources.commands.presets import OPLOG, PRESETS
+from drkit.sources.commands.workload_pod import find_workload_pod
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from drkit.cluster.kube.api import KubeClient, Object
+    from drkit.common.config.sections import CommandSourceConfig
+    from drkit.common.streams import FilteredStream
+    from drkit.sources.volumes.volume_claims import Claim
+    from drkit.steps.source import SourceStream
+
+
+@dataclass(frozen=True)
+class CommandSource:
+    """One entry of ``command_sources``."""
+
+    entry: CommandSourceConfig
+    api: KubeClient
+    kind: str = "command"
+
+    @property
+    def name(self) -> str:
+        return self.entry.source
+
+    @property
+    def vaults(self) -> Sequence[str]:
+        return self.entry.vaults
+
+    @property
+    def file_name(self) -> str:
+        return PRESETS[self.entry.preset].file_name
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        pod = find_workload_pod(self.api, self.entry)
+        facts = {
+            "entry": self.entry.model_dump(exclude_defaults=True, exclude={"vaults"}),
+            "image": pod.container["image"],
+            "claims": pod.claims(),
+            "services": self._services(pod.pod),
+            "unit": pod.preset.unit,
+        }
+        room = pod.free_bytes()
+        with pod.dump() as stream:
+            yield _DumpStream(stream, facts, self.name, room)
+
+    def covered_claims(self) -> set[Claim]:
+        """Return the claims that need no other backup; none if the pod is not found."""
+        try:
+            return {(self.entry.namespace, name) for name in find_workload_pod(self.api, self.entry).replaced_claims()}
+        except SourceFailed:
+            return set()
+
+    def _services(self, pod: Object) -> list[str]:
+        return [
+            fields.name(service)
+            for service in list_if_served(self.api, f"/api/v1/namespaces/{self.entry.namespace}/services")
+            if (selector := fields.strings(service, "spec", "selector"))
+            and selector.items() <= fields.labels(pod).items()
+        ]
+
+
+@dataclass(frozen=True)
+class _DumpStream:
+    stream: FilteredStream
+    facts: dict[str, Any]
+    name: str
+    room: int | None
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        self.stream.finish()
+        if self.room is not None and self.stream.details()["bytes"] > self.room:
+            self.facts["warnings"] = [f"{self.name}: the pod has no room to restore this dump: give it a larger /tmp"]
+
+    def details(self) -> dict[str, Any]:
+        counts = dict(self.stream.details()["counts"])
+        has_oplog = self.facts["entry"].get("preset") == "mongodb" and counts.pop(OPLOG, None) is not None
+        return {**self.facts, "counts": counts, "oplog": has_oplog}

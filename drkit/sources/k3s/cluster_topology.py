@@ -1,0 +1,102 @@
+"""Source ``topology``: the nodes and the infrastructure around them, as one JSON document."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.kube.api import list_if_served, list_items
+from drkit.cluster.nodes import inventory
+from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.streams import MemoryStream
+from drkit.providers.hetzner import project
+from drkit.sources.volumes.volume_claims import CLAIMS, VOLUMES, find_network_volumes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from drkit.cluster.kube.api import KubeClient
+    from drkit.cluster.nodes.node import Node
+    from drkit.steps.source import SourceStream
+
+
+FORMAT = 1
+_MAX_WORKERS = 8
+
+
+@dataclass(frozen=True)
+class TopologySource:
+    """The topology as reported by the cluster's API, its hosts and the Hetzner Cloud API, where available."""
+
+    kube: KubeClient | None
+    hosts: Sequence[Node]
+    project: Callable[[], project.ProjectResources] | None
+    name: str = "topology"
+    kind: str = "topology"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "topology.json"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Collect the topology. An unreachable host is listed in the document and causes only a warning.
+
+        Raises:
+            SourceFailed: an API request failed, or neither the cluster's API nor any host provided data.
+        """
+        nodes = self._nodes()
+        hosts, missing = self._inspect_hosts({cidr for node in nodes for cidr in node["pod_cidrs"]})
+        if missing and not hosts and not nodes:
+            raise SourceFailed("no host is reachable: " + "; ".join(missing.values()))
+        document: dict[str, Any] = {"format": FORMAT, "nodes": nodes, "hosts": hosts, "missing": missing}
+        if volumes := self._network_volumes():
+            document["volumes"] = volumes
+        if self.project is not None:
+            names = {node["name"] for node in nodes} | {host.name for host in self.hosts}
+            document["hetzner"] = project.select_cluster_resources(self.project(), names, self._addresses(nodes, hosts))
+        content = json.dumps(document, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
+        with MemoryStream(content, topology_details(document)) as stream:
+            yield stream
+
+    def _nodes(self) -> list[dict[str, Any]]:
+        if self.kube is None:
+            return []
+        nodes = list_items(self.kube, "/api/v1/nodes")
+        return sorted((inventory.describe_node(node) for node in nodes), key=lambda node: str(node["name"]))
+
+    def _network_volumes(self) -> list[dict[str, Any]]:
+        if self.kube is None:
+            return []
+        volumes, claims = list_if_served(self.kube, VOLUMES), list_if_served(self.kube, CLAIMS)
+        return [asdict(volume) for volume in find_network_volumes(volumes, claims)]
+
+    def _inspect_hosts(self, pod_ranges: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
+        """Inspect all hosts in parallel and return the results and the errors, by host name."""
+        hosts: dict[str, Any] = {}
+        missing: dict[str, str] = {}
+        with ThreadPoolExecutor(_MAX_WORKERS, "topology") as pool:
+            futures = {host.name: pool.submit(inventory.inspect_host, host) for host in self.hosts}
+        for name, future in futures.items():
+            try:
+                hosts[name] = inventory.without_pod_routes(future.result(), pod_ranges)
+            except DrkitError as error:
+                missing[name] = error.message
+        return hosts, missing
+
+    @staticmethod
+    def _addresses(nodes: list[dict[str, Any]], hosts: dict[str, Any]) -> set[str]:
+        return inventory.node_ip_addresses(nodes).union(*map(inventory.host_addresses, hosts.values()))
+
+
+def topology_details(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the descriptor details of a topology: counts, and a warning for each unreachable host."""
+    collections = document.get("hetzner", {})
+    counts = {"nodes": len(document["nodes"]), "hosts": len(document["hosts"])}
+    return {
+        "counts": {**counts, **{f"hetzner {name}": len(items) for name, items in collections.items()}},
+        "warnings": [
+            f"topology: {name} could not be inspected: {reason}" for name, reason in document["missing"].items()
+        ],
+    }

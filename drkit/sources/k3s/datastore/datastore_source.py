@@ -1,0 +1,119 @@
+"""Source ``datastore``: the k3s datastore, copied from the first server that can provide it."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.sources.k3s.datastore.detect import DatastoreType, detect_datastore, inspect_server
+from drkit.sources.k3s.datastore.embedded_datastores import NOT_HEALTHY, copy_sqlite, is_busy, snapshot_embedded_etcd
+from drkit.sources.k3s.datastore.external_datastores import dump_postgresql, snapshot_external_etcd
+from drkit.steps.source import AnnotatedStream
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from drkit.cluster.nodes.node import Node
+    from drkit.sources.k3s.datastore.detect import ServerInspection
+    from drkit.steps.source import SourceStream
+
+
+ELECTION_SECONDS = 30.0
+"""How long etcd may be without a leader: an election takes a few seconds, more on a machine that is busy."""
+SNAPSHOT_SECONDS = 600.0
+"""How long to wait while k3s takes and uploads one of its own snapshots."""
+_RETRY_SECONDS = 2.0
+
+
+@dataclass(frozen=True)
+class ServerFailures:
+    """The error message of each server that failed to provide a copy."""
+
+    messages: tuple[str, ...]
+
+    @property
+    def retry_seconds(self) -> float:
+        """How long to keep retrying: leader elections and concurrent snapshots are transient."""
+        if any(is_busy(message) for message in self.messages):
+            return SNAPSHOT_SECONDS
+        return ELECTION_SECONDS if any(NOT_HEALTHY in message for message in self.messages) else 0.0
+
+
+@dataclass(frozen=True)
+class DatastoreSource:
+    """The datastore of a cluster.
+
+    Attributes:
+        servers: tried in this order.
+        label: a point id that goes into the names of temporary files on the server.
+        bin_dirs: extra directories to search for PostgreSQL programs.
+    """
+
+    servers: Sequence[Node]
+    label: str
+    bin_dirs: tuple[Path, ...] = ()
+    name: str = "datastore"
+    kind: str = "datastore"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "datastore"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Start a copy on the first server that can provide one.
+
+        Waits while etcd elects a leader, or k3s takes a snapshot of its own.
+
+        Raises:
+            SourceFailed: every server failed. The message lists the reasons.
+        """
+        started = time.monotonic()
+        with ExitStack() as stack:
+            while isinstance(result := self._try_servers(stack), ServerFailures):
+                if time.monotonic() - started >= result.retry_seconds:
+                    raise SourceFailed("\n".join(result.messages), "check the logs on the servers: journalctl -u k3s")
+                process.pause(_RETRY_SECONDS)
+            yield result
+
+    def _try_servers(self, stack: ExitStack) -> SourceStream | ServerFailures:
+        messages: list[str] = []
+        for server in self.servers:
+            try:
+                return stack.enter_context(self._open_on(server))
+            except (SourceFailed, DeadlineExceeded) as error:
+                messages.append(_format_failure(server.name, error))
+        if not messages:
+            raise SourceFailed("no server is known", "list the servers in cluster.servers, with their addresses")
+        return ServerFailures(tuple(messages))
+
+    @contextmanager
+    def _open_on(self, server: Node) -> Iterator[SourceStream]:
+        inspection = inspect_server(server)
+        kind = detect_datastore(inspection)
+        with self._copy(server, inspection, kind) as stream:
+            yield AnnotatedStream(stream, {"datastore": kind.value, "server": server.name, "k3s": inspection.version})
+
+    def _copy(
+        self, server: Node, inspection: ServerInspection, kind: DatastoreType
+    ) -> AbstractContextManager[SourceStream]:
+        match kind:
+            case DatastoreType.EMBEDDED_ETCD:
+                return snapshot_embedded_etcd(server, inspection, self.label)
+            case DatastoreType.SQLITE:
+                return copy_sqlite(server, inspection, self.label)
+            case DatastoreType.EXTERNAL_ETCD:
+                return snapshot_external_etcd(server, inspection)
+            case DatastoreType.POSTGRESQL:
+                return dump_postgresql(server, inspection, self.bin_dirs)
+
+
+def _format_failure(server: str, error: SourceFailed | DeadlineExceeded) -> str:
+    message = error.message if isinstance(error, SourceFailed) else str(error)
+    hint = f" ({error.hint})" if isinstance(error, SourceFailed) and error.hint else ""
+    return f"{message}{hint}" if server in message else f"{server}: {message}{hint}"

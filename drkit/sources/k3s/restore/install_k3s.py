@@ -1,0 +1,368 @@
+"""Preparing a machine over SSH: claim it for a restore, install k3s, write its files, and start it.
+
+Every function is idempotent, and progress is recorded on the machine in ``/etc/drkit``. k3s is only ever started
+through systemd, so it keeps running if drkit is killed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.cluster import k3s
+from drkit.cluster.k3s import BINARY
+from drkit.cluster.kube import fields, kubeconfig
+from drkit.common import process, tar
+from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
+from drkit.common.process import DeadlineExceeded
+from drkit.common.redaction import register_secret
+from drkit.sources.k3s.file_archive import NodeFile
+from drkit.sources.k3s.restore.node_replacement import KERNEL_PARAMETERS_PATH
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from drkit.cluster.kube.kubeconfig import ApiAccess
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.config.sections import K3sInstallation
+    from drkit.sources.k3s.restore.rewrite_config import NodeSetup
+    from drkit.steps.step_graph import Role
+
+
+MARKER_PATH = "/etc/drkit/restore.json"
+"""Records which restore owns the machine: ``{"restore": "<id>"}``."""
+NEW_TOKEN_PATH = "/etc/drkit/restore-token"  # noqa: S105 - not a secret
+"""Holds the token of a cluster with a fresh identity."""
+UNITS: Mapping[Role, str] = {"server": k3s.SERVER_UNIT, "agent": k3s.AGENT_UNIT}
+_COMMAND_SECONDS = 60.0
+_START_SECONDS = 600.0
+
+_EXIT_IF_K3S_RAN = """
+    for path in "$3/server/db" "$3/server/tls" "$3/agent/client-ca.crt" /etc/rancher/node/password \\
+        /etc/rancher/k3s/k3s.yaml; do
+        if [ -e "$path" ]; then echo "$path" >&2; exit 3; fi
+    done
+"""
+_READ_MARKER_SCRIPT = f"""
+if ! [ -e "$1" ]; then
+    {_EXIT_IF_K3S_RAN}
+    exit 0
+fi
+cat "$1"
+"""
+# ln fails if the name exists, so only one of two concurrent restores can claim the machine.
+_WRITE_MARKER_SCRIPT = f"""
+umask 077
+mkdir -p /etc/drkit || exit 1
+if ! [ -e "$1" ]; then
+    {_EXIT_IF_K3S_RAN}
+    printf '%s' "$2" >"$1.$$" && sync "$1.$$" && ln "$1.$$" "$1" 2>/dev/null
+    rm -f "$1.$$"
+fi
+cat "$1"
+"""
+_GENERATE_CREDENTIAL_SCRIPT = """
+umask 077
+if ! [ -e "$1" ]; then
+    head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \\n' >"$1.$$" && sync "$1.$$" && mv "$1.$$" "$1" || exit 1
+fi
+cat "$1"
+"""
+_K3S_RAN_STATUS = 3
+UNPACK_SCRIPT = "umask 022; cd / && tar -x -p -f - && sync && systemctl daemon-reload"
+"""Reads the output of ``pack_files`` from stdin."""
+_REMOVE_SKIP_FILES_SCRIPT = """
+[ -d "$1" ] || exit 0
+find "$1/" -name '*.skip' -type f -exec sh -c '
+    for file; do if [ "$(cat "$file")" = "$0" ]; then rm -f -- "$file" || exit 1; fi; done' "$2" {} +
+"""
+# k3s logs why it stops and then many lines about its shutdown.
+_LOG_SCRIPT = """
+log() { journalctl --unit "$1" --since "@$2" --no-pager --output=cat; }
+journalctl --sync
+log "$@" | tail -n 40
+log "$@" | grep -E 'level=fatal|^Error: |Shutdown request received|different token|authentication failed' | tail -n 4
+"""
+
+# Download first, then run: a pipe would hide a failed download. If the image ships the SELinux policy, as
+# kube-hetzner's does, load that policy instead of installing the package again.
+_INSTALL_SCRIPT = f"""
+script=$(mktemp) || exit 1
+trap 'rm -f "$script"' EXIT
+if [ -z "$1" ]; then cat >"$script"
+elif command -v curl >/dev/null; then curl -sSfL --connect-timeout 20 --retry 3 -o "$script" "$1"
+else wget -nv -T 20 -t 3 -O "$script" "$1"
+fi || {{ echo "cannot download $1" >&2; exit 1; }}
+policy=/usr/share/selinux/packages/k3s.pp
+if [ -f "$policy" ]; then export INSTALL_K3S_SKIP_SELINUX_RPM=true; fi
+sh "$script" </dev/null >&2 || {{ echo "the installer exited with status $?" >&2; exit 1; }}
+if [ -f "$policy" ] && selinuxenabled; then semodule -i "$policy" && restorecon -i {BINARY} || exit 1; fi
+k3s --version >&2
+"""
+_BLOCK_BYTES = 256 * 1024
+_INSTALL_SECONDS = 900.0
+_DETECT_K3S_SCRIPT = """
+if command -v k3s >/dev/null; then k3s --version; fi
+systemctl cat "$1.service" >/dev/null 2>&1 && echo "drkit: unit"
+"""
+
+
+_INSTALL_HINT = (
+    "by default the server must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
+    " under clusters.NAME.k3s; then --resume"
+)
+
+
+def run_script(node: Node, script: str, *arguments: str, stdin: bytes = b"", deadline: float = _COMMAND_SECONDS) -> str:
+    """Run a shell script on the node and return its output.
+
+    Raises:
+        RestoreFailed: the script failed or timed out.
+        NodeUnreachable: the node does not respond.
+    """
+    try:
+        result = node.run(["sh", "-c", script, "sh", *arguments], stdin=stdin, deadline=deadline)
+    except DeadlineExceeded as error:
+        raise RestoreFailed(f"{node.name}: {error}") from error
+    if result.status != 0:
+        raise RestoreFailed(f"{node.name}: {process.tail(result.stderr)}")
+    return result.stdout.decode(errors="replace")
+
+
+def write_marker(node: Node, restore_id: str) -> None:
+    """Claim a machine for this restore.
+
+    Raises:
+        TargetNotEmpty: another restore owns the machine, or k3s has run on it before.
+    """
+    result = _run_marker_script(node, _WRITE_MARKER_SCRIPT, restore_id)
+    _check_marker_result(node, restore_id, result, "cannot write the restore marker")
+
+
+def require_unclaimed(node: Node, restore_id: str) -> None:
+    """Raise ``TargetNotEmpty`` if ``write_marker`` would reject the machine, without changing anything."""
+    result = _run_marker_script(node, _READ_MARKER_SCRIPT, restore_id)
+    if result.status != 0 or result.stdout:
+        _check_marker_result(node, restore_id, result, "cannot read the restore marker")
+
+
+def _run_marker_script(node: Node, script: str, restore_id: str) -> process.Completed:
+    marker = json.dumps({"restore": restore_id})
+    return node.run(["sh", "-c", script, "sh", MARKER_PATH, marker, k3s.DATA_DIRECTORY], deadline=_COMMAND_SECONDS)
+
+
+def _check_marker_result(node: Node, restore_id: str, result: process.Completed, failure: str) -> None:
+    if result.status == _K3S_RAN_STATUS:
+        raise TargetNotEmpty(
+            f"{node.name}: k3s has run on this machine before ({process.tail(result.stderr)})",
+            "use a clean machine, or uninstall k3s: k3s-uninstall.sh (on an agent: k3s-agent-uninstall.sh);"
+            " rm /etc/rancher/node/password",
+        )
+    if result.status != 0:
+        raise RestoreFailed(f"{node.name}: {failure}: {process.tail(result.stderr)}")
+    if parse_marker(result.stdout) != restore_id:
+        raise TargetNotEmpty(
+            f"{node.name} belongs to restore {parse_marker(result.stdout) or '(unknown)'} "
+            f"({MARKER_PATH}), not to {restore_id}",
+            "continue that restore with --resume, or use a clean machine: --destroy deletes servers that drkit created;"
+            " reinstall your own servers yourself",
+        )
+
+
+def parse_marker(content: bytes) -> str:
+    """Return the restore id in a marker file, or an empty string if the file is invalid."""
+    try:
+        marker = json.loads(content)
+    except ValueError:
+        return ""
+    return str(marker.get("restore", "")) if isinstance(marker, dict) else ""
+
+
+def ensure_new_token(node: Node) -> str:
+    """Generate a new cluster token on the first server, or return the one generated earlier."""
+    return register_secret(run_script(node, _GENERATE_CREDENTIAL_SCRIPT, NEW_TOKEN_PATH).strip())
+
+
+def require_marker(node: Node, restore_id: str) -> None:
+    """Raise ``TargetNotEmpty`` unless this restore owns the machine."""
+    owner = parse_marker(node.read(MARKER_PATH) or b"")
+    if owner != restore_id:
+        raise TargetNotEmpty(
+            f"{node.name} does not belong to restore {restore_id} ({MARKER_PATH}: {owner or 'missing'})"
+        )
+
+
+def write_node_files(node: Node, setup: NodeSetup) -> None:
+    """Write a node's configuration files and prepare what its settings depend on, or raise ``RestoreFailed``."""
+    files = {path: file for path, file in setup.files.items() if file.overwrite or node.read(path) is None}
+    run_script(node, UNPACK_SCRIPT, stdin=pack_files(files, [setup.settings.server_directory]))
+    # k3s creates only the default directory (pkg/etcd/snapshot.go, snapshotDir).
+    if setup.settings.snapshot_directory.startswith("/"):
+        run_script(node, 'mkdir -p -m 700 "$1"', setup.settings.snapshot_directory)
+    if KERNEL_PARAMETERS_PATH in setup.files:
+        run_script(node, 'sysctl -p "$1"', KERNEL_PARAMETERS_PATH)
+
+
+def write_user_credentials(node: Node, setup: NodeSetup) -> None:
+    """Write the user's files in ``server/tls`` and ``server/cred`` again: restoring a datastore empties both."""
+    emptied = tuple(f"{setup.settings.server_directory}/{name}/" for name in ("tls", "cred"))
+    if files := {path: file for path, file in setup.files.items() if path.startswith(emptied)}:
+        run_script(node, UNPACK_SCRIPT, stdin=pack_files(files))
+
+
+def write_private_files(node: Node, texts: Mapping[str, str]) -> None:
+    """Write text files, given by absolute path, that only root can read."""
+    run_script(node, UNPACK_SCRIPT, stdin=pack_files({path: NodeFile(text.encode()) for path, text in texts.items()}))
+
+
+def pack_files(files: Mapping[str, NodeFile], private: Sequence[str] = ()) -> bytes:
+    """Return a tar archive of files given by absolute path. The ``private`` directories get mode 0700."""
+    blocks: list[bytes] = []
+    writer = tar.TarWriter(blocks.append)
+    if any(path.startswith(tuple(private)) for path in files):
+        for directory in private:
+            writer.add(tar.TarEntry(directory.strip("/"), tar.EntryType.DIRECTORY, mode=0o700))
+    for path in sorted(files):
+        writer.add(tar.TarEntry(path.strip("/"), mode=files[path].mode), files[path].content)
+    writer.close()
+    return b"".join(blocks)
+
+
+def enable_k3s(node: Node, role: Role) -> None:
+    """Enable and start the k3s service without waiting for it, or raise ``RestoreFailed``."""
+    unit = UNITS[role]
+    run_script(node, 'systemctl enable --quiet "$1" && systemctl start --no-block "$1"', unit)
+
+
+def start_unit(node: Node, unit: str, deadline: float = _START_SECONDS) -> None:
+    """Start a systemd unit and wait until it is up.
+
+    Raises:
+        RestoreFailed: the unit did not start. The message includes its log.
+    """
+    since = run_script(node, "date +%s").strip()
+    try:
+        result = node.run(["systemctl", "start", unit], deadline=deadline)
+    except DeadlineExceeded:
+        result = None
+    if result is not None and result.status == 0:
+        return
+    output = read_unit_log(node, unit, since)
+    node.run(["systemctl", "stop", unit], deadline=_COMMAND_SECONDS)  # systemd would keep restarting it
+    problem = "failed to start" if result is not None else f"did not start in {deadline:.0f} s"
+    raise RestoreFailed(f"{node.name}: {unit} {problem}\n{output}")
+
+
+def read_unit_log(node: Node, unit: str, since: str = "0") -> str:
+    """Return a unit's last log lines, then its fatal errors; ``since`` is a Unix time on the node's clock."""
+    argv = ["sh", "-c", _LOG_SCRIPT, "sh", unit, since]
+    return process.tail(node.run(argv, deadline=_COMMAND_SECONDS).stdout.decode(errors="replace"))
+
+
+def read_admin_access(node: Node, path: str, server: str) -> ApiAccess:
+    """Read a server's admin kubeconfig without writing it to the local disk.
+
+    Args:
+        server: the URL of the API as seen from this machine.
+
+    Raises:
+        RestoreFailed: the kubeconfig does not exist.
+        ConfigurationError: the kubeconfig is invalid.
+    """
+    content = node.read(path)
+    if content is None:
+        raise RestoreFailed(f"{node.name}: {path} not found", "k3s server writes this file once its API is up")
+    return kubeconfig.parse_remote_kubeconfig(Path(path), content, server)
+
+
+def remove_skip_files(node: Node, settings: k3s.K3sSettings, text: bytes) -> None:
+    """Delete the ``.skip`` files that contain ``text``, so that k3s deploys the user's manifests."""
+    run_script(node, _REMOVE_SKIP_FILES_SCRIPT, f"{settings.server_directory}/manifests", text.decode().strip())
+
+
+def check_k3s_version(node: Node, role: Role, version: str) -> None:
+    """Raise ``PreflightFailed`` if an incompatible k3s is installed, without changing anything."""
+    _require_compatible(node, _detect_k3s(node, role)[0], version)
+
+
+def require_install_files(target: str, source: K3sInstallation) -> None:
+    """Raise ``PreflightFailed`` if a configured local installer or binary is unreadable."""
+    for key, path in (("installer", source.installer), ("binary", source.binary)):
+        if isinstance(path, Path) and not (path.is_file() and os.access(path, os.R_OK)):
+            raise PreflightFailed(
+                f"clusters.{target}.k3s.{key}: cannot read {path}", "provide the file, or remove the setting"
+            )
+
+
+def ensure_k3s(node: Node, role: Role, version: str, source: K3sInstallation) -> None:
+    """Install k3s and its systemd unit unless they are present. Do not start it.
+
+    Args:
+        version: as printed by ``k3s --version``. If empty, accept any installed version or install the latest stable.
+        source: where the installer and the binary come from.
+
+    Raises:
+        PreflightFailed: an incompatible version is installed, or the installation failed.
+    """
+    installed, has_unit = _detect_k3s(node, role)
+    if not installed or not has_unit:
+        result = _run_installer(node, role, version, source)
+        installed, has_unit = _detect_k3s(node, role)
+        if result.status != 0 or not installed or not has_unit:
+            reason = process.tail(result.stderr)
+            raise PreflightFailed(f"{node.name}: k3s could not be installed: {reason}", _INSTALL_HINT)
+    _require_compatible(node, installed, version)
+
+
+def _run_installer(node: Node, role: Role, version: str, source: K3sInstallation) -> process.Completed:
+    variables = {"VERSION": version, "EXEC": role, "SKIP_START": "true", "SKIP_ENABLE": "true"}
+    if source.mirror:
+        variables["ARTIFACT_URL"] = source.mirror.rstrip("/")
+    if source.binary:
+        _upload(node, source.binary)
+        variables["SKIP_DOWNLOAD"] = "true"
+    url, script = ("", source.installer.read_bytes()) if isinstance(source.installer, Path) else (source.installer, b"")
+    argv = ["env", *(f"INSTALL_K3S_{name}={value}" for name, value in variables.items()), "sh", "-c", _INSTALL_SCRIPT]
+    try:
+        return node.run([*argv, "sh", url], stdin=script, deadline=_INSTALL_SECONDS)
+    except DeadlineExceeded as error:
+        raise PreflightFailed(f"{node.name}: {error}", _INSTALL_HINT) from error
+
+
+def _upload(node: Node, binary: Path) -> None:
+    with binary.open("rb") as file:
+        digest, size = hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
+        file.seek(0)
+        node.send(BINARY, iter(lambda: file.read(_BLOCK_BYTES), b""), size=size, sha256=digest, mode=0o755)
+
+
+def _require_compatible(node: Node, installed: str, version: str) -> None:
+    if version and installed and not is_compatible(installed, version):
+        raise PreflightFailed(
+            f"{node.name} has k3s {installed}, but the backup is from {version}",
+            f"install {version} on it, or uninstall k3s and let drkit install it",
+        )
+
+
+def _detect_k3s(node: Node, role: Role) -> tuple[str, bool]:
+    """Return the installed k3s version (empty if none) and whether its systemd unit exists."""
+    result = node.run(["sh", "-c", _DETECT_K3S_SCRIPT, "sh", UNITS[role]], deadline=_COMMAND_SECONDS)
+    words = result.stdout.decode(errors="replace").split()
+    version = next((word for word in words if re.match(r"v\d+\.\d+\.\d+", word)), "")
+    return version, "drkit: unit" in result.stdout.decode(errors="replace")
+
+
+def is_compatible(installed: str, original: str) -> bool:
+    """Return whether ``installed`` can use a datastore of ``original``: same or newer patch, or next minor.
+
+    Kubernetes, "Version Skew Policy": a control plane is upgraded one minor version at a time, and never downgraded.
+    """
+    new, old = fields.parse_version(installed), fields.parse_version(original)
+    if new is None or old is None:
+        return installed == original
+    (major, minor, patch), (old_major, old_minor, old_patch) = new, old
+    return major == old_major and (minor == old_minor + 1 or (minor == old_minor and patch >= old_patch))

@@ -1,0 +1,371 @@
+"""Deciding which objects in a restored datastore refer to the old machines and must be removed.
+
+The objects are listed while only the API server is running, so each was either restored or just created by k3s. An
+object is stale only if it predates the backup: a new node is never stale, even if it reuses an old name.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Operation, Resource
+from drkit.sources.objects.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
+from drkit.sources.objects.restore.suspend_workloads import (
+    controller_identity,
+    find_database_clients,
+    find_database_references,
+    find_volume_users,
+    pod_spec,
+    scale_to_zero_patch,
+    select_workloads,
+    suspend_patch,
+)
+from drkit.sources.volumes.volume_claims import Claim, UncoveredVolume, affinity_hosts, find_uncovered_volumes
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from drkit.cluster.kube.api import Object
+
+    ObjectsByKind = Mapping[Resource, list[Object]]
+    """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
+
+
+def _resource(group: str, version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:
+    return Resource(group, version, plural, kind, namespaced=namespaced, verbs=frozenset())
+
+
+CLAIMS = _resource("", "v1", "persistentvolumeclaims", "PersistentVolumeClaim")
+VOLUMES = _resource("", "v1", "persistentvolumes", "PersistentVolume", namespaced=False)
+NODES = _resource("", "v1", "nodes", "Node", namespaced=False)
+PODS = _resource("", "v1", "pods", "Pod")
+SECRETS = _resource("", "v1", "secrets", "Secret")
+CONFIG_MAPS = _resource("", "v1", "configmaps", "ConfigMap")
+LEASES = _resource("coordination.k8s.io", "v1", "leases", "Lease")
+ATTACHMENTS = _resource("storage.k8s.io", "v1", "volumeattachments", "VolumeAttachment", namespaced=False)
+CSI_NODES = _resource("storage.k8s.io", "v1", "csinodes", "CSINode", namespaced=False)
+CLUSTERS = _resource("postgresql.cnpg.io", "v1", "clusters", "Cluster")
+POOLERS = _resource("postgresql.cnpg.io", "v1", "poolers", "Pooler")
+_STATEFUL_SETS = _resource("apps", "v1", "statefulsets", "StatefulSet")
+WORKLOADS = (
+    _resource("apps", "v1", "deployments", "Deployment"),
+    _resource("apps", "v1", "replicasets", "ReplicaSet"),
+    _STATEFUL_SETS,
+    _resource("apps", "v1", "daemonsets", "DaemonSet"),
+    _resource("batch", "v1", "cronjobs", "CronJob"),
+    _resource("batch", "v1", "jobs", "Job"),
+)
+SUSPENDABLE_KINDS = (POOLERS, *WORKLOADS)
+"""In the order in which they are resumed."""
+CLEANUP_KINDS = (
+    *(CLAIMS, VOLUMES, NODES, PODS, SECRETS, CONFIG_MAPS, LEASES, ATTACHMENTS, CSI_NODES, CLUSTERS, POOLERS),
+    *WORKLOADS,
+)
+_NODE_PASSWORD_SUFFIX = ".node-password.k3s"  # noqa: S105 - not a secret
+_KUBE_SYSTEM = "kube-system"
+RESTORE_RECORD_PATH = CONFIG_MAPS.object_path(_KUBE_SYSTEM, RESTORE_RECORD)
+"""The ConfigMap that records which restore created the cluster."""
+_HOSTNAME_LABEL = "kubernetes.io/hostname"
+_SELECTED_NODE = "volume.kubernetes.io/selected-node"
+_NO_FINALIZERS: Object = {"metadata": {"finalizers": None}}
+
+
+@dataclass(frozen=True)
+class CleanupRequest:
+    """The parameters of the cleanup.
+
+    Attributes:
+        backup_time: when the datastore was copied. Newer objects belong to the new cluster.
+        ignored_claims: claims that another step handles, mainly those of CloudNativePG.
+        hosts: the host names of external databases that are also being restored.
+        nodes: the names of the new nodes, if known.
+        restored_claims: claims whose files will be restored. Workloads that mount them are suspended until then.
+        replaced_volumes: PersistentVolumes that count as lost, although they are not on a node's disk.
+        successors: the new node for each old node's name.
+    """
+
+    restore: str
+    backup_time: datetime
+    ignored_claims: frozenset[Claim] = frozenset()
+    hosts: tuple[str, ...] = ()
+    nodes: frozenset[str] = frozenset()
+    restored_claims: frozenset[Claim] = frozenset()
+    replaced_volumes: frozenset[str] = frozenset()
+    successors: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class CleanupPlan:
+    """The remaining cleanup, and what cannot be recovered.
+
+    Attributes:
+        operations: the requests to send, in order; empty once the cleanup is complete.
+        lost: claims whose data was on an old node's disk. They are recreated empty.
+        warnings: messages about lost bare pods, and workloads and volumes pinned to an old node.
+    """
+
+    operations: tuple[Operation, ...]
+    lost: tuple[UncoveredVolume, ...]
+    warnings: tuple[str, ...]
+
+
+def plan_cleanup(objects: ObjectsByKind, request: CleanupRequest) -> CleanupPlan:
+    """Plan the removal of stale objects and the suspension of workloads that must wait for their data."""
+    lost = _lost_volumes(objects, request)
+    operations = [
+        *_update_record(objects, request, lost),
+        *_suspend_workloads(objects, request),
+        *_delete_pods(objects[PODS], request),
+        *_recreate_claims(objects, request, lost),
+        *_delete_nodes(objects, request),
+    ]
+    return CleanupPlan(
+        tuple(operations),
+        tuple(lost),
+        (
+            *_warn_of_bare_pods(objects[PODS], request),
+            *_warn_of_pinned_workloads(objects, request),
+            *_warn_of_static_volumes(objects[VOLUMES], request),
+        ),
+    )
+
+
+def _predates_backup(obj: Object, request: CleanupRequest) -> bool:
+    return _parse_time(obj["metadata"].get("creationTimestamp")) <= request.backup_time
+
+
+def _parse_time(text: Any) -> datetime:
+    """Parse an API timestamp, treating a missing one as the distant past."""
+    try:
+        return datetime.fromisoformat(str(text))
+    except ValueError:
+        return datetime.min.replace(tzinfo=UTC)
+
+
+def _describe(kind: Resource, obj: Object) -> str:
+    return f"{kind.kind} {fields.qualified_name(obj)}"
+
+
+def _path(kind: Resource, obj: Object) -> str:
+    return kind.object_path(*fields.namespaced_name(obj))
+
+
+def _patch(kind: Resource, obj: Object, patch: Object | None) -> Iterator[Operation]:
+    if patch is not None:
+        yield Operation("patch", _path(kind, obj), _describe(kind, obj), patch)
+
+
+def _delete(kind: Resource, obj: Object) -> Iterator[Operation]:
+    """Delete an object and its finalizers, which would wait for stopped controllers or an old node."""
+    if obj["metadata"].get("finalizers"):
+        yield from _patch(kind, obj, _NO_FINALIZERS)
+    yield Operation("delete", _path(kind, obj), _describe(kind, obj), uid=obj["metadata"].get("uid", ""))
+
+
+def _update_record(
+    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
+) -> Iterator[Operation]:
+    """Record the restore id and the claims to recreate, so that a crash after their deletion loses nothing."""
+    recorded, pending = _recorded_claims(objects, request), _objects_to_recreate(objects, request, lost)
+    if recorded is not None and pending.keys() <= recorded.keys():
+        return
+    config_map = build_restore_record(request.restore, claims=json.dumps({**pending, **(recorded or {})}))
+    yield Operation("apply", RESTORE_RECORD_PATH, f"ConfigMap {_KUBE_SYSTEM}/{RESTORE_RECORD}", config_map)
+
+
+def build_restore_record(restore_id: str, **data: str) -> Object:
+    """Return the ConfigMap that records which restore created the cluster."""
+    return {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"namespace": _KUBE_SYSTEM, "name": RESTORE_RECORD},
+        "data": {"restore": restore_id, **data},
+    }
+
+
+def _objects_to_recreate(
+    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
+) -> dict[str, Object]:
+    """Return the lost claims, after their static volumes, whose node affinity cannot be patched."""
+    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
+    names = {claim["spec"]["volumeName"] for claim in objects[CLAIMS] if fields.namespaced_name(claim) in lost_claims}
+    volumes = {
+        fields.name(volume): strip_generated_fields(moved)
+        for volume in objects[VOLUMES]
+        if fields.name(volume) in names and (moved := move_static_volume(volume, request.successors)) != volume
+    }
+    return volumes | {
+        "/".join(fields.namespaced_name(claim)): strip_generated_fields(claim)
+        for claim in objects[CLAIMS]
+        if fields.namespaced_name(claim) in lost_claims
+    }
+
+
+def _recorded_claims(objects: ObjectsByKind, request: CleanupRequest) -> dict[str, Object] | None:
+    """Return the claims that this restore has recorded, or None if it has no record yet."""
+    for config_map in objects[CONFIG_MAPS]:
+        data = config_map.get("data") or {}
+        if (
+            fields.namespaced_name(config_map) == (_KUBE_SYSTEM, RESTORE_RECORD)
+            and data.get("restore") == request.restore
+        ):
+            claims: dict[str, Object] = json.loads(data.get("claims", "{}"))
+            return claims
+    return None
+
+
+def _suspend_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
+    workloads = [workload for kind in WORKLOADS for workload in objects[kind]]
+    references = find_database_references(objects[CLUSTERS], objects[POOLERS], objects[SECRETS], request.hosts)
+    dependents = find_database_clients(workloads, references, objects[CONFIG_MAPS], objects[SECRETS])
+    dependents |= find_volume_users(workloads, request.restored_claims)
+    selection = select_workloads([*workloads, *objects[POOLERS]], dependents)
+    kinds = {kind.kind: kind for kind in SUSPENDABLE_KINDS}
+    for workload in selection.workloads:
+        yield from _patch(kinds[workload["kind"]], workload, suspend_patch(workload))
+    for workload in selection.replica_sets:
+        yield from _patch(kinds[workload["kind"]], workload, scale_to_zero_patch(workload))
+
+
+def _delete_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[Operation]:
+    """Delete pods bound to old nodes, and pending pods that would be scheduled before their controller acts."""
+    for pod in pods:
+        if _predates_backup(pod, request) and (fields.text(pod, "spec", "nodeName") or controller_identity(pod)):
+            yield from _delete(PODS, pod)
+
+
+def _warn_of_bare_pods(pods: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
+    for pod in pods:
+        is_mirror = "kubernetes.io/config.mirror" in fields.mapping(pod, "metadata", "annotations")
+        is_managed = is_mirror or pod["metadata"].get("ownerReferences")
+        has_ended = _is_terminating(pod) or fields.text(pod, "status", "phase") in {"Succeeded", "Failed"}
+        node = fields.text(pod, "spec", "nodeName")
+        if node and _predates_backup(pod, request) and not is_managed and not has_ended:
+            yield f"{_describe(PODS, pod)} was lost with node {node} and has no controller: apply it again"
+
+
+def _warn_of_pinned_workloads(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[str]:
+    if not request.nodes:
+        return
+    for kind in WORKLOADS:
+        for workload in objects[kind]:
+            node = (pod_spec(workload).get("nodeSelector") or {}).get(_HOSTNAME_LABEL)
+            if node and node not in request.nodes and controller_identity(workload) is None:
+                yield f"{_describe(kind, workload)} is pinned to the missing node {node}: change its nodeSelector"
+
+
+def without_volumes(obj: Object, names: Collection[str]) -> Object | None:
+    """Leave out the named PersistentVolumes, and unbind their claims."""
+    if obj.get("kind") == VOLUMES.kind and obj["metadata"]["name"] in names:
+        return None
+    if obj.get("kind") == CLAIMS.kind and obj["spec"].get("volumeName") in names:
+        return unbind_claim(obj)
+    return obj
+
+
+def move_static_volume(obj: Object, successors: Mapping[str, str]) -> Object:
+    """Pin a PersistentVolume without a provisioner to the successor of its node. Other objects stay as they are."""
+    if obj.get("kind") != VOLUMES.kind or provisioner(obj) or not obj["spec"].keys() & {"hostPath", "local"}:
+        return obj
+    moved = copy.deepcopy(obj)
+    for term in fields.items(moved, "spec", "nodeAffinity", "required", "nodeSelectorTerms"):
+        for expression in term.get("matchExpressions") or ():
+            if expression["key"] == _HOSTNAME_LABEL and expression["operator"] == "In":
+                expression["values"] = [successors.get(host, host) for host in expression["values"]]
+    return moved
+
+
+def _is_lost(volume: Object, request: CleanupRequest) -> bool:
+    spec = volume.get("spec") or {}
+    if not spec.keys() & {"hostPath", "local"}:
+        return volume["metadata"]["name"] in request.replaced_volumes
+    # Nothing would replace a static volume, so it stays if a new node can hold it.
+    hosts = affinity_hosts(spec)
+    return bool(provisioner(volume) or (hosts and request.nodes.isdisjoint(hosts)))
+
+
+def _warn_of_static_volumes(volumes: Iterable[Object], request: CleanupRequest) -> Iterator[str]:
+    for volume in volumes:
+        hosts = affinity_hosts(volume["spec"])
+        if (
+            hosts
+            and _is_lost(volume, request)
+            and not provisioner(volume)
+            and request.successors.keys().isdisjoint(hosts)
+        ):
+            yield f"{_describe(VOLUMES, volume)} was on the missing node {hosts[0]}: create it again for a new node"
+
+
+def _lost_volumes(objects: ObjectsByKind, request: CleanupRequest) -> list[UncoveredVolume]:
+    bound = [claim for claim in _claims_on_old_disks(objects, request) if not _is_terminating(claim)]
+    volumes = find_uncovered_volumes((), bound, objects[PODS], objects[_STATEFUL_SETS], ())
+    return [volume for volume in volumes if (volume.namespace, volume.claim) not in request.ignored_claims]
+
+
+def _claims_on_old_disks(objects: ObjectsByKind, request: CleanupRequest) -> list[Object]:
+    local = {
+        volume["metadata"]["name"]
+        for volume in objects[VOLUMES]
+        if _is_lost(volume, request) and _predates_backup(volume, request)
+    }
+    return [claim for claim in objects[CLAIMS] if fields.text(claim, "spec", "volumeName") in local]
+
+
+def _is_terminating(obj: Object) -> bool:
+    return bool(obj["metadata"].get("deletionTimestamp"))
+
+
+def _recreate_claims(
+    objects: ObjectsByKind, request: CleanupRequest, lost: Iterable[UncoveredVolume]
+) -> Iterator[Operation]:
+    """Delete the volumes on old disks and recreate their claims, except claims that were being deleted."""
+    lost_claims = {(volume.namespace, volume.claim) for volume in lost}
+    deleted = {
+        fields.namespaced_name(claim) for claim in _claims_on_old_disks(objects, request) if _is_terminating(claim)
+    }
+    deleted -= request.ignored_claims
+    for claim in objects[CLAIMS]:
+        has_node = _SELECTED_NODE in fields.mapping(claim, "metadata", "annotations")
+        if fields.namespaced_name(claim) in lost_claims | deleted:
+            yield from _delete(CLAIMS, claim)
+        elif (
+            has_node
+            and fields.namespaced_name(claim) not in request.ignored_claims
+            and not fields.text(claim, "spec", "volumeName")
+        ):
+            yield from _patch(CLAIMS, claim, {"metadata": {"annotations": {_SELECTED_NODE: None}}})
+    for volume in objects[VOLUMES]:
+        reference = fields.mapping(volume, "spec", "claimRef")
+        ignored = (reference.get("namespace", ""), reference.get("name", "")) in request.ignored_claims
+        if _is_lost(volume, request) and _predates_backup(volume, request) and not ignored:
+            yield from _delete(VOLUMES, volume)
+    existing = {fields.namespaced_name(claim) for claim in objects[CLAIMS]} - lost_claims
+    to_recreate = {**_objects_to_recreate(objects, request, lost), **(_recorded_claims(objects, request) or {})}
+    existing |= {fields.namespaced_name(volume) for volume in objects[VOLUMES] if not _is_lost(volume, request)}
+    for obj in to_recreate.values():
+        kind = VOLUMES if obj["kind"] == VOLUMES.kind else CLAIMS
+        if fields.namespaced_name(obj) not in existing:
+            yield Operation("apply", _path(kind, obj), _describe(kind, obj), obj)
+
+
+def _delete_nodes(objects: ObjectsByKind, request: CleanupRequest) -> Iterator[Operation]:
+    """Delete the old Nodes with their passwords, leases, volume attachments and CSINodes."""
+    for secret in objects[SECRETS]:
+        namespace, name = fields.namespaced_name(secret)
+        if namespace == _KUBE_SYSTEM and name.endswith(_NODE_PASSWORD_SUFFIX) and _predates_backup(secret, request):
+            yield from _delete(SECRETS, secret)
+    for lease in objects[LEASES]:
+        # Only k3s runs yet. Leases outside kube-system, such as a PostgreSQL primary's, are stale whatever their time.
+        renewed = _parse_time(fields.at(lease, "spec", "renewTime"))
+        held = fields.namespace(lease) == _KUBE_SYSTEM and renewed > request.backup_time
+        if _predates_backup(lease, request) and not held:
+            yield from _delete(LEASES, lease)
+    for kind in (ATTACHMENTS, CSI_NODES, NODES):
+        for obj in objects[kind]:
+            if _predates_backup(obj, request):
+                yield from _delete(kind, obj)

@@ -1,0 +1,148 @@
+"""Source ``server-files``: the files needed to rebuild k3s on a node, plus configured extra files."""
+
+from __future__ import annotations
+
+import base64
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster import k3s
+from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.common import process
+from drkit.common.errors import NodeUnreachable, SourceFailed
+from drkit.common.process import DeadlineExceeded
+from drkit.common.streams import filter_output
+from drkit.common.tar import TarEntry
+from drkit.sources.k3s import file_archive, referenced_files
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from drkit.cluster.nodes.node import Node
+    from drkit.common.streams import PipeReader, Write
+    from drkit.steps.source import SourceStream
+
+
+_UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
+_TIMEOUT_SECONDS = 60.0
+_MAX_REFERENCE_DEPTH = 10
+# Prints path, mode and content of each regular file, through symbolic links. A file that is too large has no mode.
+_READ_SCRIPT = f"""
+IFS=
+for pattern; do for file in $pattern; do
+    [ -f "$file" ] || continue
+    printf '%s\\0' "$file"
+    facts=$(stat -L -c '%a %s' "$file") || exit 1
+    if [ "${{facts#* }}" -gt {MAX_FILE_BYTES} ]; then printf '\\0\\0'; continue; fi
+    printf '%s\\0' "${{facts% *}}" && base64 <"$file" && printf '\\0' || exit 1
+done; done
+"""
+
+
+@dataclass(frozen=True)
+class ServerFilesSource:
+    """The files of one server or agent. ``extra`` holds the absolute paths from ``server_files.extra``."""
+
+    node: Node
+    extra: tuple[str, ...] = ()
+    kind: str = "server-files"
+    vaults: Sequence[str] = ("cluster",)
+    file_name: str = "server-files.tar"
+
+    @property
+    def name(self) -> str:
+        return f"server-files/{self.node.name}"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        """Start reading the files.
+
+        Raises:
+            SourceFailed: the node cannot be reached, or a required file cannot be read.
+        """
+        inputs = _K3sConfigFiles(self.node)
+        try:
+            inputs.read()
+        except NodeUnreachable:
+            raise
+        except (DeadlineExceeded, SourceFailed) as error:
+            raise SourceFailed(f"{self.node.name}: cannot read the configuration of k3s: {error}") from error
+        patterns = [
+            pattern for unit in _UNITS for pattern in k3s.backup_patterns(k3s.parse_settings(inputs.contents, unit))
+        ]
+
+        def repack(incoming: PipeReader, write: Write) -> dict[str, Any]:
+            details: dict[str, Any] = {
+                "node": self.node.name,
+                "files": file_archive.repack(incoming, write, inputs.entries()),
+            }
+            if not_archived := inputs.not_archived():
+                details["not_archived"] = not_archived
+                details["warnings"] = [
+                    referenced_files.missing_file_warning(self.node.name, path) for path in not_archived
+                ]
+            return details
+
+        with filter_output(
+            self.node.open(file_archive.archive_command(patterns, self.extra)), lambda _: repack
+        ) as stream:
+            yield stream
+
+
+class _K3sConfigFiles:
+    """The configuration of k3s on a node, and every file that it refers to."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.contents: dict[str, bytes] = {}
+        self._modes: dict[str, int] = {}
+        self._too_large: set[str] = set()
+
+    def read(self) -> None:
+        """Read the configuration and follow its references."""
+        requested: set[str] = set()
+        for _ in range(_MAX_REFERENCE_DEPTH):
+            patterns = {pattern for unit in _UNITS for pattern in self._patterns(unit)} - requested
+            if not patterns:
+                return
+            requested |= patterns
+            self._fetch(sorted(patterns))
+
+    def entries(self) -> list[tuple[TarEntry, bytes]]:
+        """Return the files as members of an archive."""
+        return [
+            (TarEntry(path.lstrip("/"), mode=mode), self.contents[path]) for path, mode in sorted(self._modes.items())
+        ]
+
+    def not_archived(self) -> list[str]:
+        """Return the referenced paths that are missing or too large."""
+        missing = {
+            item.path for unit in _UNITS for item in referenced_files.find_referenced_files(self.contents, unit).missing
+        }
+        return sorted(missing | self._too_large)
+
+    def _patterns(self, unit: str) -> Iterator[str]:
+        config = k3s.parse_settings(self.contents, unit).config
+        yield from (
+            *k3s.unit_paths(unit),
+            *k3s.parse_service(self.contents, unit).environment_files,
+            config,
+            k3s.drop_in_pattern(config),
+        )
+        for reference in referenced_files.find_referenced_files(self.contents, unit).references:
+            yield from reference.patterns
+
+    def _fetch(self, patterns: Sequence[str]) -> None:
+        result = self._node.run(["sh", "-c", _READ_SCRIPT, "sh", *patterns], deadline=_TIMEOUT_SECONDS)
+        if result.status != 0:
+            raise SourceFailed(f"{process.tail(result.stderr)} (drkit must log in as root)")
+        fields = result.stdout.decode(errors="surrogateescape").split("\0")[:-1]
+        try:
+            for path, mode, content in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
+                if mode:
+                    self._modes[path], self.contents[path] = int(mode, 8) & 0o777, base64.b64decode(content)
+                else:
+                    self._too_large.add(path)
+        except ValueError as error:
+            raise SourceFailed("the node's answer is not a list of files") from error

@@ -1,0 +1,1 @@
+"""Kubernetes objects: export, compare and apply them."""

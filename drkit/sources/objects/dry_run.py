@@ -1,0 +1,97 @@
+"""Check with a server-side dry run whether an API server would accept the objects of an export."""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from http import HTTPStatus
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from drkit.cluster.kube.api_errors import is_apply_limitation
+from drkit.common.errors import KubeRefused
+from drkit.sources.objects.restorable import strip_generated_fields, without_cluster_ip
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+
+
+THREADS: Final = 4
+_BATCH_SIZE: Final = 64
+_UNTESTABLE: Final = re.compile("because it is being terminated|port is already allocated")
+
+
+@dataclass(frozen=True)
+class RejectedObject:
+    """An object that the API server did not accept."""
+
+    kind: str
+    namespace: str
+    name: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class DryRunResult:
+    """The outcome of a dry run."""
+
+    accepted: int
+    refused: tuple[RejectedObject, ...]
+    skipped: tuple[RejectedObject, ...]
+    """Objects whose namespace or kind is missing, or that a restore creates in another way than by apply."""
+
+
+def dry_run_objects(api: KubeApi, objects: Iterable[tuple[Resource, Object]]) -> DryRunResult:
+    """Apply the result of ``restorable_objects`` as a dry run.
+
+    Raises:
+        KubeUnreachable: the API server is unreachable.
+    """
+    accepted = 0
+    refused: list[RejectedObject] = []
+    skipped: list[RejectedObject] = []
+    remaining = iter(objects)
+    with ThreadPoolExecutor(THREADS, "dry run") as pool:
+        while batch := list(islice(remaining, _BATCH_SIZE)):
+            for untestable, rejection in pool.map(lambda item: _dry_run_object(api, *item), batch):
+                if rejection is None:
+                    accepted += 1
+                else:
+                    (skipped if untestable else refused).append(rejection)
+    return DryRunResult(accepted, tuple(refused), tuple(skipped))
+
+
+def _exists_unchanged(api: KubeApi, path: str, obj: Object) -> bool:
+    """Return whether the cluster has an identical object, which then predates the rule that rejects it."""
+    try:
+        return strip_generated_fields(api.get(path)) == obj
+    except KubeRefused:
+        return False
+
+
+def _dry_run_object(api: KubeApi, kind: Resource, obj: Object) -> tuple[bool, RejectedObject | None]:
+    """Return whether a dry run cannot test the object, and the rejection if there is one."""
+    metadata = obj.get("metadata") or {}
+    namespace, name = str(metadata.get("namespace", "")), str(metadata.get("name", ""))
+    kind_name = f"{kind.api_version}/{kind.plural}"
+    if kind_name == "v1/services":
+        obj = without_cluster_ip(obj)
+    try:
+        # As the manager of an earlier restore, the dry run would try to remove the bindings of claims.
+        api.apply(kind.object_path(namespace, name), obj, dry_run=True, manager="drkit-verify")
+    except KubeRefused as error:
+        untestable = (
+            error.status == HTTPStatus.NOT_FOUND
+            or is_apply_limitation(error)
+            or _UNTESTABLE.search(error.server_message) is not None
+            or _exists_unchanged(api, kind.object_path(namespace, name), obj)
+        )
+        return untestable, RejectedObject(kind_name, namespace, name, error.message)
+    except ValueError:
+        return False, RejectedObject(kind_name, namespace, name, "invalid object name")
+    except RecursionError:
+        return False, RejectedObject(kind_name, namespace, name, "nested too deeply")
+    return False, None

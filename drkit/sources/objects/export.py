@@ -1,0 +1,443 @@
+"""Stream all objects of a cluster as one tar archive.
+
+The archive contains one YAML file per restorable object, then one JSON Lines file per kind with the raw objects, then
+an index. The YAML files rarely change, so separating them from the raw objects lets the vault deduplicate them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube import fields
+from drkit.common import process
+from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
+from drkit.common.streams import widen_pipe, write_all
+from drkit.common.tar import TarEntry, TarWriter
+from drkit.common.yaml_writer import dump_yaml
+from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
+from drkit.sources.objects.spool import Spool, SpooledItem
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from concurrent.futures import Future
+
+    from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
+
+
+FORMAT: Final = 1
+THREADS: Final = 4
+_RESTART_SECONDS: Final = 45.0
+"""How long to wait for an unreachable API server. k3s takes 10 to 30 s to restart."""
+_POLL_SECONDS: Final = 1.0
+_ATTEMPTS_PER_KIND: Final = 2
+_ALIASES: Final = frozenset({("events.k8s.io", "events")})
+"""Kinds that serve the same objects as another kind."""
+_DEFINITIONS_GROUP: Final = "apiextensions.k8s.io"
+_METRICS_GROUP: Final = "metrics.k8s.io"
+
+
+LIST_ATTEMPTS: Final = 3
+"""How often to start a list whose continue token expires."""
+
+OBJECTS_DIRECTORY: Final = "objects"
+RAW_DIRECTORY: Final = "raw"
+INDEX_FILE: Final = "index.json"
+_CORE: Final = "core"
+_MAX_COMPONENT_LENGTH: Final = 200
+_TRUNCATED_LENGTH: Final = 120
+_UNSAFE: Final = re.compile(rb"[^a-z0-9._-]|\A\.")
+
+
+class _Canceled(Exception):
+    """The reader closed the archive."""
+
+
+@dataclass(frozen=True)
+class _FailedKind:
+    kind: Resource
+    error: str
+
+
+@dataclass
+class KindListing:
+    """All objects of one kind, stored in a spool."""
+
+    kind: Resource
+    resource_version: str = ""
+    listed: int = 0
+    """The number of objects in the cluster."""
+    objects: int = 0
+    """The number of restorable objects."""
+    files: list[SpooledItem] = field(default_factory=list)
+    """Tar entries."""
+    raw: list[SpooledItem] = field(default_factory=list)
+    """Lines of JSON."""
+    storage_versions: dict[str, str] = field(default_factory=dict)
+    """For a list of CRDs: the version in which each one stores its objects, if it is served."""
+    orphaned_apis: set[str] = field(default_factory=set)
+    """For a list of APIServices: the ``GROUP/VERSION`` of each one whose Service no longer exists."""
+    _digest: Any = field(default_factory=hashlib.sha256)
+    _seen: set[str] = field(default_factory=set)
+
+    @property
+    def digest(self) -> str:
+        """The hex SHA-256 of all paths and contents, in order."""
+        return str(self._digest.hexdigest())
+
+    def add(self, page: Object, spool: Spool) -> None:
+        """Add one page of the list.
+
+        Raises:
+            KubeExpired: the page is inconsistent with earlier pages.
+            KubeRefused: an item is invalid.
+        """
+        version = str(page["metadata"].get("resourceVersion") or "")
+        if self.listed and version != self.resource_version:
+            raise KubeExpired(HTTPStatus.GONE, f"the pages of {self.kind.path} have different resource versions")
+        self.resource_version = version
+        files: list[bytes] = []
+        archive = TarWriter(files.append)
+        objects = 0
+        lines: list[bytes] = []
+        for name, namespace, item in self._sort_items(page["items"]):
+            type_meta = {"apiVersion": self.kind.api_version, "kind": self.kind.kind}
+            obj = {**type_meta, **item, **type_meta}  # lists of built-in kinds omit these keys; put them first
+            lines.append(_json_line(obj))
+            if self.kind.plural == "customresourcedefinitions":
+                self._record_storage_version(name, obj)
+            elif self.kind.group == "apiregistration.k8s.io" and _is_orphaned(obj):
+                self.orphaned_apis.add(f"{fields.text(obj, 'spec', 'group')}/{fields.text(obj, 'spec', 'version')}")
+            if not skip_reason(obj, self.kind):
+                archive.add(*self._manifest_entry(namespace, name, obj))
+                objects += 1
+        self.listed += len(lines)
+        self.objects += objects
+        if files:
+            self.files.append(spool.put(b"".join(files)))
+        if lines:
+            self.raw.append(spool.put(b"".join(lines)))
+
+    def _record_storage_version(self, name: str, definition: Object) -> None:
+        for version in fields.items(definition, "spec", "versions"):
+            if fields.at(version, "storage") and fields.at(version, "served"):
+                self.storage_versions[name] = fields.text(version, "name")
+
+    def _sort_items(self, items: list[Object]) -> list[tuple[str, str, Object]]:
+        """Validate the items and sort them by etcd key, the order that most servers use already."""
+        keyed: list[tuple[str, str, str, Object]] = []
+        for item in items:
+            metadata = item.get("metadata")
+            name = metadata.get("name") if isinstance(metadata, dict) else None
+            namespace = metadata.get("namespace", "") if isinstance(metadata, dict) else None
+            if not isinstance(name, str) or not name or not isinstance(namespace, str):
+                raise KubeRefused(0, f"the list {self.kind.path} contains an object without a name")
+            key = f"{namespace}/{name}"
+            if key in self._seen:
+                raise KubeExpired(HTTPStatus.GONE, f"the list {self.kind.path} contains {key} twice")
+            self._seen.add(key)
+            keyed.append((key, name, namespace, item))
+        keyed.sort(key=lambda row: row[0])
+        return [row[1:] for row in keyed]
+
+    def _manifest_entry(self, namespace: str, name: str, obj: Object) -> tuple[TarEntry, bytes]:
+        path = manifest_path(self.kind, namespace, name)
+        content = dump_yaml(strip_generated_fields(obj)).encode()
+        self._digest.update(f"{path}\0{len(content)}\0".encode())
+        self._digest.update(content)
+        return TarEntry(path), content
+
+
+class ManifestExport:
+    """A running export. The caller must ``close`` it.
+
+    Raises:
+        SourceFailed: API discovery failed.
+    """
+
+    def __init__(self, api: KubeApi) -> None:
+        self._api = api
+        self._discovery: Discovery = api.discover()
+        self._version = str(api.get("/version").get("gitVersion", ""))
+        self._canceled = threading.Event()
+        self._outage: DrkitError | None = None
+        self._outage_lock = threading.Lock()
+        self._error: BaseException | None = None
+        self._details: dict[str, Any] = {}
+        self._archive = TarWriter(self._write)
+        self._read_fd, self._write_fd = os.pipe()
+        widen_pipe(self._write_fd)
+        self._thread = threading.Thread(target=self._run, name="manifests", daemon=True)
+        self._thread.start()
+
+    def fileno(self) -> int:
+        return self._read_fd
+
+    def finish(self) -> None:
+        """Wait for the export to end. Unreadable kinds are listed in ``details``.
+
+        Raises:
+            SourceFailed: no kind could be read.
+        """
+        self._thread.join()
+        if self._error is not None:
+            raise self._error
+
+    def details(self) -> dict[str, Any]:
+        """Return the details for the descriptor. Valid after ``finish``."""
+        return self._details
+
+    def close(self) -> None:
+        self._canceled.set()
+        os.close(self._read_fd)
+        self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            with Spool() as spool:
+                self._write_all(spool)
+        except (_Canceled, BrokenPipeError):
+            self._error = SourceFailed("the manifest export was interrupted")
+        except OSError as error:
+            self._error = SourceFailed(f"cannot buffer the manifest export: {error.strerror}")
+        except BaseException as error:  # noqa: BLE001 - re-raised by finish()
+            self._error = error
+        finally:
+            os.close(self._write_fd)
+
+    def _write_all(self, spool: Spool) -> None:
+        complete: list[KindListing] = []
+        failed: list[_FailedKind] = []
+        for result in self._read_all(spool):
+            if isinstance(result, _FailedKind):
+                failed.append(result)
+                continue
+            complete.append(result)
+            for record in result.files:
+                self._write(spool.get(record))
+        self._details = build_details(self._version, self._discovery, complete, failed)
+        if not complete:
+            reasons = "; ".join(sorted({failure.error for failure in failed})) or "the API has no listable resources"
+            raise SourceFailed(f"no kind of object could be read: {reasons}", "test the connection: drkit check")
+        for listing in complete:
+            self._write_raw(listing, spool)
+        index = json.dumps(self._details, indent=1, sort_keys=True, ensure_ascii=False).encode() + b"\n"
+        self._archive.add(TarEntry(INDEX_FILE), index)
+        self._archive.close()
+
+    def _write_raw(self, listing: KindListing, spool: Spool) -> None:
+        size = sum(record.size for record in listing.raw)
+        if size:
+            self._archive.begin(TarEntry(raw_path(listing.kind)), size)
+            for record in listing.raw:
+                self._write(spool.get(record))
+            self._archive.end(size)
+
+    def _write(self, content: bytes) -> None:
+        write_all(self._write_fd, memoryview(content))
+
+    def _read_all(self, spool: Spool) -> Iterator[KindListing | _FailedKind]:
+        """Read the kinds concurrently and yield them in order."""
+        with ThreadPoolExecutor(THREADS, "manifests") as pool:
+            kinds = exportable_kinds(self._discovery.resources)
+            definitions = {
+                kind: pool.submit(self._read_kind, kind, spool) for kind in kinds if kind.group == _DEFINITIONS_GROUP
+            }
+            futures = [
+                definitions.get(kind) or pool.submit(self._read_as_stored, kind, spool, definitions.values())
+                for kind in kinds
+            ]
+            try:
+                for future in futures:
+                    yield future.result()
+            finally:
+                self._cancel(futures)
+
+    def _cancel(self, futures: Sequence[Future[KindListing | _FailedKind]]) -> None:
+        if not all(future.done() for future in futures):
+            self._canceled.set()
+            for future in futures:
+                future.cancel()
+
+    def _read_as_stored(
+        self, kind: Resource, spool: Spool, definitions: Iterable[Future[KindListing | _FailedKind]]
+    ) -> KindListing | _FailedKind:
+        """Read a custom resource in its storage version, which needs no conversion webhook and loses no field."""
+        for future in definitions if "." in kind.group else ():
+            listing = future.result()
+            if not isinstance(listing, _FailedKind):
+                kind = replace(kind, version=listing.storage_versions.get(f"{kind.plural}.{kind.group}", kind.version))
+        return self._read_kind(kind, spool)
+
+    def _read_kind(self, kind: Resource, spool: Spool) -> KindListing | _FailedKind:
+        self._check_canceled()
+        reason = ""
+        for _ in range(_ATTEMPTS_PER_KIND):
+            if self._outage is not None:
+                return _FailedKind(kind, self._outage.message)
+            try:
+                return list_kind(self._api, kind, spool, self._check_canceled)
+            except KubeUnreachable as error:
+                reason = error.message
+                self._wait_for_server()
+            except SourceFailed as error:
+                return _FailedKind(kind, error.message)
+        return _FailedKind(kind, reason)
+
+    def _wait_for_server(self) -> None:
+        """Wait for a restarting API server. After a timeout, the remaining kinds fail without a request."""
+        with self._outage_lock:
+            deadline = time.monotonic() + _RESTART_SECONDS
+            while self._outage is None:
+                self._check_canceled()
+                try:
+                    self._api.get("/version")
+                except SourceFailed as error:
+                    if time.monotonic() > deadline:
+                        self._outage = error
+                    else:
+                        process.pause(_POLL_SECONDS)
+                else:
+                    return
+
+    def _check_canceled(self) -> None:
+        if self._canceled.is_set():
+            raise _Canceled
+
+
+def exportable_kinds(resources: Sequence[Resource]) -> list[Resource]:
+    """Return the kinds to export, in archive order."""
+    kinds = [
+        kind
+        for kind in resources
+        if "list" in kind.verbs and (kind.group, kind.plural) not in _ALIASES and not _is_metrics_group(kind.group)
+    ]
+    return sorted(kinds, key=lambda kind: (kind.group, kind.plural))
+
+
+def _is_metrics_group(group: str) -> bool:
+    """Return whether a group serves only live metrics, which a complete recovery point does not need."""
+    return group == _METRICS_GROUP or group.endswith(f".{_METRICS_GROUP}")
+
+
+def _is_orphaned(api_service: Object) -> bool:
+    conditions = fields.items(api_service, "status", "conditions")
+    return any(fields.text(condition, "reason") == "ServiceNotFound" for condition in conditions)
+
+
+def _find_removed_apis(complete: Sequence[KindListing]) -> set[str]:
+    """Return the APIs of removed add-ons. They have no objects, unless their APIService hides a CRD."""
+    definitions = next((listing for listing in complete if listing.kind.group == _DEFINITIONS_GROUP), None)
+    if definitions is None:
+        return set()
+    groups = {name.partition(".")[2] for name in definitions.storage_versions}
+    return {name for listing in complete for name in listing.orphaned_apis if name.partition("/")[0] not in groups}
+
+
+def build_details(
+    version: str, discovery: Discovery, complete: Sequence[KindListing], failed: Sequence[_FailedKind]
+) -> dict[str, Any]:
+    """Return the summary that is stored in both the descriptor and the archive's index."""
+    missing = {
+        name: reason for name, reason in discovery.failed.items() if not _is_metrics_group(name.partition("/")[0])
+    }
+    missing |= {f"{failure.kind.api_version}/{failure.kind.plural}": failure.error for failure in failed}
+    removed = sorted(missing.keys() & _find_removed_apis(complete))
+    return {
+        "format": FORMAT,
+        "versions": {"kubernetes": version},
+        "kinds": {
+            kind_directory(listing.kind): {
+                "version": listing.kind.version,
+                "kind": listing.kind.kind,
+                "group": listing.kind.group,
+                "plural": listing.kind.plural,
+                "namespaced": listing.kind.namespaced,
+                "verbs": sorted(listing.kind.verbs),
+                "listed": listing.listed,
+                "objects": listing.objects,
+                "digest": listing.digest,
+                "resource_version": listing.resource_version,
+            }
+            for listing in complete
+        },
+        "unreadable": {name: reason for name, reason in missing.items() if name not in removed},
+        "warnings": [
+            f"the API {group}/{version} is skipped: its Service no longer exists; "
+            f"if you removed its add-on, run: kubectl delete apiservice {version}.{group}"
+            for group, _, version in (name.partition("/") for name in removed)
+        ],
+    }
+
+
+def _json_line(obj: Object) -> bytes:
+    text = json.dumps(obj, ensure_ascii=False, separators=(",", ":")) + "\n"
+    try:
+        return text.encode()
+    except UnicodeEncodeError:  # a lone surrogate must be escaped
+        return json.dumps(obj, separators=(",", ":")).encode() + b"\n"
+
+
+def list_kind(api: KubeApi, kind: Resource, spool: Spool, check_canceled: Callable[[], None]) -> KindListing:
+    """List all objects of a kind, restarting if the list expires.
+
+    Args:
+        check_canceled: called for each page; raises to stop the listing.
+
+    Raises:
+        SourceFailed: the kind cannot be listed.
+    """
+    for attempt in range(1, LIST_ATTEMPTS + 1):
+        listing = KindListing(kind)
+        try:
+            for page in api.pages(kind.path):
+                check_canceled()
+                listing.add(page, spool)
+                page["items"].clear()  # frees the objects before the next page is parsed
+        except KubeExpired:
+            if attempt == LIST_ATTEMPTS:
+                raise
+        except (RecursionError, ValueError) as error:
+            raise SourceFailed(f"cannot serialize an object in {kind.path}: {error}") from error
+        else:
+            return listing
+    raise AssertionError  # the loop returns or raises
+
+
+def encode_component(name: str) -> str:
+    """Encode a name as a path component that is unique even on a case-insensitive file system.
+
+    Every byte except ``a-z 0-9 . - _`` is percent-encoded. Long names are truncated and end with their SHA-256. The
+    result is never empty, ``.`` or ``..``.
+    """
+    safe = _UNSAFE.sub(lambda match: b"%%%02x" % match[0][0], name.encode("utf-8", "surrogatepass")).decode()
+    if len(safe) > _MAX_COMPONENT_LENGTH:
+        # Only truncated names contain a tilde.
+        return f"{safe[:_TRUNCATED_LENGTH]}~{hashlib.sha256(name.encode('utf-8', 'surrogatepass')).hexdigest()}"
+    return safe or "%"
+
+
+def kind_directory(kind: Resource) -> str:
+    """Return a directory such as ``apps/deployments``. Scope and version are omitted, since they may change."""
+    # An aggregated API may have a group named "core".
+    group = "%63ore" if kind.group == _CORE else encode_component(kind.group or _CORE)
+    return f"{group}/{encode_component(kind.plural)}"
+
+
+def manifest_path(kind: Resource, namespace: str, name: str) -> str:
+    """Return ``objects/namespaces/NAMESPACE/GROUP/KIND/NAME.yaml`` or ``objects/cluster/…``."""
+    scope = f"namespaces/{encode_component(namespace)}" if namespace else "cluster"
+    return f"{OBJECTS_DIRECTORY}/{scope}/{kind_directory(kind)}/{encode_component(name)}.yaml"
+
+
+def raw_path(kind: Resource) -> str:
+    """Return the path of the JSON Lines file with a kind's unmodified objects."""
+    return f"{RAW_DIRECTORY}/{kind_directory(kind)}.jsonl"

@@ -1,0 +1,244 @@
+"""Read a manifest export from an untrusted stream, or extract it into a directory.
+
+The content is verified against the signed descriptor only at the end of the stream. Callers must be able to undo
+anything they do before that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+from dataclasses import dataclass
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.kube.api import Resource
+from drkit.common import state
+from drkit.common.errors import TargetNotEmpty, VerificationFailed
+from drkit.common.tar import EntryType, read_tar
+from drkit.sources.objects import export
+from drkit.sources.objects.export import FORMAT
+from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import Object
+    from drkit.common.source_details import SourceDetails
+    from drkit.common.tar import EntryReader
+
+
+MAX_OBJECT_BYTES: Final = 64 * 1024 * 1024
+"""The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""
+EARLIER: Final = "earlier"
+"""The key under which a restore adds older exports to the details of a partial one."""
+_CHUNK_BYTES: Final = 256 * 1024
+_MAX_COMPONENT_LENGTH: Final = 255
+_CLUSTER_PATH_DEPTH: Final = 5
+_NAMESPACED_PATH_DEPTH: Final = 6
+
+
+def exported_kinds(details: SourceDetails) -> dict[str, Resource]:
+    """Return the kinds in an export, by directory.
+
+    Raises:
+        VerificationFailed: the details are malformed or have an unsupported format.
+    """
+    if details.get("format") != FORMAT:
+        raise VerificationFailed(
+            f"the manifest export has format {details.get('format')!r}; this version reads {FORMAT}"
+        )
+    try:
+        return {path: _parse_resource(entry) for path, entry in details["kinds"].items()}
+    except (KeyError, TypeError, AttributeError) as error:
+        raise VerificationFailed("the details of the manifest export are malformed") from error
+
+
+def _parse_resource(entry: Mapping[str, Any]) -> Resource:
+    return Resource(
+        entry["group"],
+        entry["version"],
+        entry["plural"],
+        entry["kind"],
+        namespaced=entry["namespaced"],
+        verbs=frozenset(entry["verbs"]),
+    )
+
+
+def read_export_files(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[str, Iterator[bytes]]]:
+    """Yield the path and content chunks of each file. Consume the chunks before advancing.
+
+    Raises:
+        VerificationFailed: the archive does not match the descriptor's ``details``.
+    """
+    verifier = _ExportVerifier(details)
+    for path, content in _walk(read):
+        if path.startswith(f"{export.OBJECTS_DIRECTORY}/"):
+            data = content.read_all(MAX_OBJECT_BYTES)
+            verifier.add_file(path, data)
+            yield path, iter((data,))
+        elif path == export.INDEX_FILE:
+            data = content.read_all(MAX_OBJECT_BYTES)
+            verifier.check_index(data)
+            yield path, iter((data,))
+        else:
+            yield path, verifier.count_lines(verifier.kind_of_raw_file(path), content)
+    verifier.finish()
+
+
+def read_raw_objects(read: Callable[[int], bytes], details: SourceDetails) -> Iterator[tuple[Resource, Object]]:
+    """Yield each unmodified object with its kind. Raises the same errors as ``read_export_files``."""
+    verifier = _ExportVerifier(details)
+    for path, content in _walk(read):
+        if path.startswith(f"{export.OBJECTS_DIRECTORY}/"):
+            verifier.add_file(path, content.read_all(MAX_OBJECT_BYTES))
+        elif path == export.INDEX_FILE:
+            verifier.check_index(content.read_all(MAX_OBJECT_BYTES))
+        else:
+            kind = verifier.kind_of_raw_file(path)
+            for line in _lines(content):
+                yield verifier.kinds[kind], verifier.parse_line(kind, line)
+    verifier.finish()
+
+
+@dataclass(frozen=True)
+class _Source:
+    read: Callable[[int], bytes]
+
+
+def _walk(read: Callable[[int], bytes]) -> Iterator[tuple[str, EntryReader]]:
+    """Yield the regular files, and reject any entry that drkit would not have written."""
+    for entry, content in read_tar(_Source(read)):
+        parts = entry.name.split("/")
+        if entry.kind is not EntryType.FILE or not entry.name.isascii() or max(map(len, parts)) > _MAX_COMPONENT_LENGTH:
+            raise _unexpected_entry(entry.name)
+        yield entry.name, content
+
+
+def _chunks(content: EntryReader) -> Iterator[bytes]:
+    return iter(lambda: content.read(_CHUNK_BYTES), b"")
+
+
+def _lines(content: EntryReader) -> Iterator[bytes]:
+    rest = b""
+    for chunk in _chunks(content):
+        *complete, rest = (rest + chunk).split(b"\n")
+        yield from complete
+        if len(rest) > MAX_OBJECT_BYTES:
+            raise VerificationFailed(f"the manifest export has a line of more than {MAX_OBJECT_BYTES} bytes")
+    if rest:
+        yield rest
+
+
+def restorable_objects(raw_objects: Iterable[tuple[Resource, Object]]) -> Iterator[tuple[Resource, Object]]:
+    """Yield the objects that a restore applies, without cluster-generated fields."""
+    for kind, obj in raw_objects:
+        if not skip_reason(obj, kind):
+            yield kind, strip_generated_fields(obj)
+
+
+class _ExportVerifier:
+    """Compares an archive with the descriptor's details."""
+
+    def __init__(self, details: SourceDetails) -> None:
+        self.kinds = exported_kinds(details)
+        self._details = details
+        self._digests = {path: hashlib.sha256() for path in self.kinds}
+        self._files = dict.fromkeys(self.kinds, 0)
+        self._lines = dict.fromkeys(self.kinds, 0)
+        self._index_matches = False
+
+    def add_file(self, path: str, content: bytes) -> None:
+        parts = path.split("/")
+        scope = {_CLUSTER_PATH_DEPTH: "cluster", _NAMESPACED_PATH_DEPTH: "namespaces"}.get(len(parts))
+        kind = "/".join(parts[-3:-1])
+        if parts[1] != scope or kind not in self.kinds:
+            raise _unexpected_entry(path)
+        self._files[kind] += 1
+        self._digests[kind].update(f"{path}\0{len(content)}\0".encode())
+        self._digests[kind].update(content)
+
+    def kind_of_raw_file(self, path: str) -> str:
+        kind = path.removeprefix(f"{export.RAW_DIRECTORY}/").removesuffix(".jsonl")
+        if kind not in self.kinds or path != f"{export.RAW_DIRECTORY}/{kind}.jsonl":
+            raise _unexpected_entry(path)
+        return kind
+
+    def count_lines(self, kind: str, content: EntryReader) -> Iterator[bytes]:
+        for chunk in _chunks(content):
+            self._lines[kind] += chunk.count(b"\n")
+            yield chunk
+
+    def parse_line(self, kind: str, line: bytes) -> Object:
+        self._lines[kind] += 1
+        try:
+            obj = json.loads(line)
+        except (ValueError, RecursionError):
+            obj = None
+        if not isinstance(obj, dict):
+            raise VerificationFailed(f"the manifest export has a line that is not an object: {kind}")
+        return obj
+
+    def check_index(self, content: bytes) -> None:
+        try:
+            self._index_matches = json.loads(content) == {
+                key: value for key, value in self._details.items() if key != EARLIER
+            }
+        except (ValueError, RecursionError):
+            self._index_matches = False
+
+    def finish(self) -> None:
+        for kind, expected in self._details["kinds"].items():
+            actual = self._files[kind], self._digests[kind].hexdigest(), self._lines[kind]
+            if actual != (expected["objects"], expected["digest"], expected["listed"]) or not self._index_matches:
+                raise VerificationFailed(
+                    f"the manifests of {kind} do not match the descriptor",
+                    "choose another recovery point (drkit points) and check the vault: drkit verify",
+                )
+
+
+def _unexpected_entry(path: str) -> VerificationFailed:
+    return VerificationFailed(f"the manifest export contains an unexpected entry: {path!r}")
+
+
+def extract_export(
+    read: Callable[[int], bytes],
+    details: SourceDetails,
+    directory: Path,
+    extra_files: Iterable[tuple[str, Iterable[bytes]]] = (),
+) -> int:
+    """Atomically extract an export and ``extra_files`` into a new private directory, and return the file count.
+
+    Raises:
+        TargetNotEmpty: the directory exists.
+        VerificationFailed: the archive does not match the descriptor's ``details``.
+    """
+    if os.path.lexists(directory):
+        raise TargetNotEmpty(f"{directory} already exists; nothing was written", "choose another directory")
+    partial = directory.with_name(f".{directory.name}.partial")
+    shutil.rmtree(partial, ignore_errors=True)  # left over from a killed run
+    partial.mkdir(mode=0o700)
+    count = 0
+    try:
+        for path, chunks in chain(read_export_files(read, details), extra_files):
+            destination = partial / path
+            _make_private_directory(destination.parent)
+            handle = os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
+            with os.fdopen(handle, "wb") as file:
+                file.writelines(chunks)
+            count += 1
+        partial.rename(directory)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    state.sync_directory(directory.parent)
+    return count
+
+
+def _make_private_directory(path: Path) -> None:
+    """Create a directory and its parents with mode 0700. ``Path.mkdir`` would not set the parents' mode."""
+    if not path.exists():
+        _make_private_directory(path.parent)
+        path.mkdir(mode=0o700)

@@ -1,0 +1,174 @@
+"""Wait for the prerequisites of each restore phase: served CRDs, namespaces and ready operators."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.common import process
+from drkit.sources.objects.restore.object_selection import ADDONS, CHARTS, parse_k3s_components
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from drkit.cluster.kube.api import Discovery, KubeApi, Object
+    from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry
+
+
+_DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+_NAMESPACES: Final = "/api/v1/namespaces"
+_FIRST_PAUSE_SECONDS: Final = 0.1
+_MAX_PAUSE_SECONDS: Final = 5.0
+
+
+def read_k3s_components(api: KubeApi) -> K3sComponents:
+    """Return the addons and packaged charts that k3s has deployed."""
+    paths = (f"/apis/{group}/v1/{plural}" for group, plural in (ADDONS, CHARTS))
+    addons, charts = (list(list_if_served(api, path)) for path in paths)
+    return parse_k3s_components(addons, charts)
+
+
+def wait_for_definitions(api: KubeApi, entries: Sequence[ObjectEntry], stall_seconds: float) -> dict[ObjectEntry, str]:
+    """Wait until the CRDs are established and discoverable. Return the reason for each one that is not."""
+    backoff = PollBackoff(stall_seconds)
+    previous_count = -1
+    while True:
+        live = {obj["metadata"]["name"]: obj for obj in list_if_served(api, _DEFINITIONS)} if entries else {}
+        pending = {entry: reason for entry in entries if (reason := unestablished_reason(live.get(entry.name)))}
+        if not pending:
+            kinds = {entry: kind for entry in entries if (kind := served_resource(live[entry.name]))}
+            served = _served_resources(api.discover()) if kinds else set()
+            pending = {entry: "not served yet" for entry, kind in kinds.items() if kind not in served}
+        if not pending:
+            return {}
+        if len(pending) != previous_count:
+            backoff.reset()
+        elif backoff.has_expired():
+            return pending
+        previous_count = len(pending)
+        backoff.wait()
+
+
+def find_unserved(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
+    """Return a failure reason for each object whose kind the cluster does not serve."""
+    discovery = api.discover()
+    served = _served_resources(discovery)
+    failures: dict[ObjectEntry, str] = {}
+    for entry in entries:
+        if (entry.kind.group, entry.kind.plural) not in served:
+            reason = discovery.failed.get(entry.kind.api_version)
+            failures[entry] = (
+                f"the new cluster cannot serve {entry.kind.api_version} now: {reason}"
+                if reason
+                else f"the new cluster does not know {entry.kind.plural} of {entry.kind.api_version}"
+            )
+    return failures
+
+
+def _served_resources(discovery: Discovery) -> set[tuple[str, str]]:
+    return {(resource.group, resource.plural) for resource in discovery.resources}
+
+
+def find_without_namespace(api: KubeApi, entries: Iterable[ObjectEntry]) -> dict[ObjectEntry, str]:
+    """Return a failure reason for each object whose namespace is missing."""
+    namespaces = {obj["metadata"]["name"] for obj in list_if_served(api, _NAMESPACES)}
+    return {
+        entry: f"namespace {entry.namespace} not found"
+        for entry in entries
+        if entry.namespace and entry.namespace not in namespaces
+    }
+
+
+def wait_for_operators(api: KubeApi, entries: Sequence[ObjectEntry], seconds: float) -> dict[ObjectEntry, str]:
+    """Wait until the workloads are ready. Return the reason for each one that timed out."""
+    backoff = PollBackoff(seconds)
+    waiting = list(entries)
+    while waiting:
+        unready = {entry: reason for entry in waiting if (reason := _operator_problem(get_if_exists(api, entry.path)))}
+        if not unready or backoff.has_expired():
+            return unready
+        waiting = list(unready)
+        backoff.wait()
+    return {}
+
+
+def wait_for_controllers(api: KubeApi, namespaces: Iterable[str], seconds: float) -> None:
+    """Wait at most ``seconds`` until pods are created and claims are bound. A limit can forbid both."""
+    backoff = PollBackoff(seconds)
+    for namespace in namespaces:
+        while not backoff.has_expired() and _has_pending_work(api, namespace):
+            backoff.wait()
+
+
+def _has_pending_work(api: KubeApi, namespace: str) -> bool:
+    has_missing_pods = any(
+        fields.integer(obj, "status", "replicas") < fields.integer(obj, "spec", "replicas")
+        for plural in ("deployments", "statefulsets")
+        for obj in list_if_served(api, f"/apis/apps/v1/namespaces/{namespace}/{plural}")
+    )
+    return has_missing_pods or any(
+        fields.text(claim, "spec", "volumeName") and fields.text(claim, "status", "phase") == "Pending"
+        for claim in list_if_served(api, f"{_NAMESPACES}/{namespace}/persistentvolumeclaims")
+    )
+
+
+def _operator_problem(obj: Object | None) -> str:
+    reason = "it no longer exists" if obj is None else unready_reason(obj)
+    return f"operator is not ready: {reason}" if reason else ""
+
+
+def unestablished_reason(obj: Object | None) -> str:
+    """Return why a CRD is not established, or an empty string if it is."""
+    if obj is None:
+        return "it no longer exists"
+    for kind in ("NamesAccepted", "Established"):
+        condition = fields.condition(obj, kind)
+        if condition.get("status") != "True":
+            return f"not {kind}: {condition.get('message') or 'the API server has not processed it yet'}"
+    return ""
+
+
+def served_resource(obj: Object) -> tuple[str, str] | None:
+    """Return a CRD's group and plural, or ``None`` if it has no served version."""
+    if not any(fields.at(version, "served") for version in fields.items(obj, "spec", "versions")):
+        return None
+    return fields.text(obj, "spec", "group"), fields.text(obj, "spec", "names", "plural")
+
+
+def unready_reason(obj: Object) -> str:
+    """Return why a workload is not ready, or an empty string if it is ready or scaled to zero."""
+    status = fields.mapping(obj, "status")
+    if fields.integer(status, "observedGeneration") < fields.integer(obj, "metadata", "generation"):
+        return "its controller has not processed it yet"
+    if obj.get("kind") == "DaemonSet":
+        desired = fields.integer(status, "desiredNumberScheduled")
+        updated, ready = fields.integer(status, "updatedNumberScheduled"), fields.integer(status, "numberAvailable")
+    else:
+        replicas = fields.at(obj, "spec", "replicas")
+        desired = replicas if isinstance(replicas, int) else 1
+        updated, ready = fields.integer(status, "updatedReplicas"), fields.integer(status, "availableReplicas")
+    if min(updated, ready) >= desired:
+        return ""
+    message = fields.condition(obj, "Available").get("message")
+    return f"{ready} of {desired} pods are ready" + (f": {message}" if message else "")
+
+
+class PollBackoff:
+    """An exponential backoff that expires ``timeout`` seconds after the last ``reset``."""
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self.reset()
+
+    def reset(self) -> None:
+        self._deadline = time.monotonic() + self._timeout
+        self._pause = _FIRST_PAUSE_SECONDS
+
+    def has_expired(self) -> bool:
+        return time.monotonic() >= self._deadline
+
+    def wait(self) -> None:
+        process.pause(min(self._pause, max(self._deadline - time.monotonic(), _FIRST_PAUSE_SECONDS)))
+        self._pause = min(2 * self._pause, _MAX_PAUSE_SECONDS)

@@ -1,0 +1,1 @@
+"""PostgreSQL: dumps, WAL archiving, verification and restore, with or without CloudNativePG."""

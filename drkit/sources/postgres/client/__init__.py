@@ -1,0 +1,1 @@
+"""Sessions and client programs, through a connection string or inside a pod."""

@@ -1,0 +1,228 @@
+"""Connect to PostgreSQL without exposing the password in arguments, environment variables or files."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from drkit.common import process
+from drkit.common.errors import ConfigurationError
+from drkit.common.redaction import register_secret
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    import psycopg
+
+
+ServerAddress = tuple[str | None, ...]
+
+APPLICATION_NAME = "drkit"
+"""The default ``application_name``."""
+_CONNECT_SECONDS = 15
+_TRANSACTION_POOLER_MESSAGE = (
+    "this address is a pooler in transaction mode, which would leak drkit's session settings to applications: "
+    "connect to the server itself, or to a pooler in session mode"
+)
+_POOLER_CHECKS = 3
+"""A round-robin pooler may give each client its previous backend once."""
+
+SAFE_SETTINGS = {
+    "search_path": "",
+    "standard_conforming_strings": "on",
+    "quote_all_identifiers": "off",
+    "exit_on_error": "off",
+}
+"""Overrides for ``ALTER DATABASE … SET``, with which an owner could change the meaning of drkit's statements."""
+# Other users keep the role: they may depend on it for their privileges, and an administrator made them its members.
+UNDO_DATABASE_ROLE = """
+select set_config('role', 'none', false) from pg_db_role_setting s join pg_database d on d.oid = s.setdatabase
+ where d.datname = current_database() and s.setrole = 0 and 'role=' || current_setting('role') = any (s.setconfig)
+   and (select rolsuper from pg_roles where rolname = session_user)"""
+_APPLY_SAFE_SETTINGS = (
+    "set local statement_timeout = 0;"
+    + "".join(f"set {name} = '{value}';" for name, value in SAFE_SETTINGS.items())
+    + UNDO_DATABASE_ROLE
+)
+
+
+@dataclass(frozen=True)
+class Login:
+    """A role and its password."""
+
+    user: str
+    password: str = field(repr=False)
+
+
+@dataclass(frozen=True, repr=False)
+class Dsn:
+    """A parsed connection string: libpq's parameters without the password, and the password."""
+
+    parameters: Mapping[str, str]
+    password: str | None
+    application: str = APPLICATION_NAME
+    """The ``application_name`` of drkit's sessions and of the client programs it starts."""
+    trust_settings: bool = field(default=False, kw_only=True)
+    """Whether sessions keep the database's settings. Only for disposable servers that drkit has started itself."""
+
+    def __repr__(self) -> str:
+        return f"Dsn({self.display_name})"
+
+    @property
+    def database(self) -> str:
+        """The database name, which libpq defaults to the user name."""
+        return self.parameters.get("dbname") or self.parameters.get("user") or ""
+
+    @property
+    def display_name(self) -> str:
+        host = self.parameters.get("host") or self.parameters.get("hostaddr") or "local socket"
+        port = self.parameters.get("port", "5432")
+        return f"{self.parameters.get('user', '')}@{host}:{port}/{self.database}"
+
+    @property
+    def server_address(self) -> ServerAddress:
+        """A value that is equal for connection strings which name the same server in the same way."""
+        return tuple(self.parameters.get(key) for key in ("host", "hostaddr", "port", "service"))
+
+    def with_database(self, name: str) -> Dsn:
+        return replace(self, parameters={**self.parameters, "dbname": name})
+
+    def with_login(self, login: Login) -> Dsn:
+        return replace(
+            self, parameters={**self.parameters, "dbname": self.database, "user": login.user}, password=login.password
+        )
+
+    def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
+        """Open a connection in autocommit mode.
+
+        Raises:
+            psycopg.OperationalError: the connection failed, or leads to a pooler in transaction mode.
+        """
+        connection = self._connect()
+        try:
+            self._require_dedicated_backend(connection)
+            # Poolers refuse start-up options, and in transaction mode they would hand these settings to applications.
+            if not self.trust_settings:
+                connection.execute(_APPLY_SAFE_SETTINGS)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _require_dedicated_backend(self, connection: psycopg.Connection[Any]) -> None:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        # A pooler reports a fake backend PID, so a match means a direct connection.
+        if _backend_pid(connection) == connection.info.backend_pid:
+            return
+        with self._connect() as other:
+            if _is_transaction_pooled(connection, other):
+                raise psycopg.OperationalError(_TRANSACTION_POOLER_MESSAGE)
+
+    def _connect(self) -> psycopg.Connection[tuple[Any, ...]]:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        from drkit.sources.postgres.client.cancelable_connection import CancelableConnection  # noqa: PLC0415 - slow import
+
+        parameters: dict[str, Any] = {"connect_timeout": _CONNECT_SECONDS, **self.parameters}
+        if self.password is not None:
+            parameters["password"] = self.password
+        parameters["application_name"] = self.application
+        parameters["client_encoding"] = "UTF8"
+        try:
+            connection = CancelableConnection.connect(autocommit=True, **parameters)
+        except psycopg.OperationalError as error:
+            error.args = (_distinct_reasons(str(error)),)
+            raise
+        connection.prepare_threshold = None  # works through any pooler that is in session mode
+        return connection
+
+
+def _distinct_reasons(message: str) -> str:
+    """Return each reason once. libpq reports one for each address of the host, both with and without TLS."""
+    reasons: dict[str, str] = {}
+    for line in message.splitlines():
+        if not line.startswith("Multiple connection attempts failed"):
+            reasons.setdefault(line.rpartition("failed: ")[2], line)
+    return "\n".join(reasons.values())
+
+
+def _is_transaction_pooled(connection: psycopg.Connection[Any], other: psycopg.Connection[Any]) -> bool:
+    """Return whether backends move between the two connections."""
+    own_pid = _backend_pid(connection)
+    for _ in range(_POOLER_CHECKS):
+        with other.transaction():
+            if _backend_pid(other) == own_pid or _backend_pid(connection) != own_pid:
+                return True
+    return False
+
+
+def _backend_pid(connection: psycopg.Connection[Any]) -> int:
+    ((pid,),) = connection.execute("select pg_catalog.pg_backend_pid()")
+    return int(pid)
+
+
+def parse_dsn(text: str, setting: str) -> Dsn:
+    """Parse a connection string in URI or keyword format.
+
+    Args:
+        setting: the name for error messages, such as ``databases.billing.dsn``.
+
+    Raises:
+        ConfigurationError: the string is invalid.
+    """
+    import psycopg  # noqa: PLC0415 - slow import
+    from psycopg.conninfo import conninfo_to_dict  # noqa: PLC0415 - slow import
+
+    try:
+        # libpq would silently truncate the string at a NUL.
+        text = text.replace("\0", "\N{REPLACEMENT CHARACTER}=")
+        parameters = {key: str(value) for key, value in conninfo_to_dict(text).items() if value is not None}
+    except psycopg.ProgrammingError:
+        # libpq's error quotes the string, including the password.
+        raise ConfigurationError(
+            f"{setting}: not a PostgreSQL connection string", "expected postgresql://USER:PASSWORD@HOST:PORT/DATABASE"
+        ) from None
+    password = parameters.pop("password", None)
+    if password:
+        register_secret(password)
+    return Dsn(parameters, password or None)
+
+
+@contextmanager
+def libpq_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
+    """Yield the environment and file descriptors that a client program needs to connect to ``dsn``.
+
+    The password is passed in an in-memory file (libpq, "The Password File").
+    """
+    env = process.clean_environment()
+    env.update(_libpq_variables(dsn))
+    env["PGAPPNAME"] = dsn.application
+    env.setdefault("PGCONNECT_TIMEOUT", str(_CONNECT_SECONDS))
+    # Timestamps are dumped in the session's time zone. A fixed zone makes dumps reproducible.
+    env["PGTZ"] = "UTC"
+    if dsn.password is None:
+        yield env, ()
+        return
+    passfile = os.memfd_create("pgpass")
+    try:
+        os.fchmod(passfile, 0o600)
+        escaped = dsn.password.replace("\\", "\\\\").replace(":", "\\:")
+        os.write(passfile, f"*:*:*:*:{escaped}\n".encode())
+        yield {**env, "PGPASSFILE": f"/proc/self/fd/{passfile}"}, (passfile,)
+    finally:
+        os.close(passfile)
+
+
+def _libpq_variables(dsn: Dsn) -> dict[str, str]:
+    from psycopg import pq  # noqa: PLC0415 - slow import
+
+    names = {option.keyword.decode(): option.envvar for option in pq.Conninfo.get_defaults()}
+    variables = {}
+    for keyword, value in dsn.parameters.items():
+        variable = names.get(keyword)
+        if variable:
+            variables[variable.decode()] = value
+    return variables

@@ -1,0 +1,327 @@
+"""Protocols for dumping and restoring a database, and their implementation for connection strings.
+
+``drkit.sources.postgres.client.pod_access`` implements the same protocols inside a pod.
+"""
+
+from __future__ import annotations
+
+import select
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from drkit.common import process
+from drkit.common.errors import SourceFailed
+from drkit.common.state import workspace
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.load.pg_restore import LocalPgRestore
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
+
+    import psycopg
+
+    from drkit.common.errors import DrkitError
+    from drkit.sources.postgres.client.connection import Dsn, Login
+    from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, TableScan
+    from drkit.sources.postgres.load.pg_restore import PgRestore
+
+
+CUSTOM_FORMAT = "pg_dump-custom"
+DIRECTORY_FORMAT = "pg_dump-directory-tar"
+_JOBS = 2
+
+
+class DumpProcess(Protocol):
+    """A program whose output is a dump."""
+
+    def fileno(self) -> int: ...
+
+    def abort(self) -> None:
+        """Kill the program, so that readers get EOF. Thread-safe."""
+        ...
+
+    def finish(self) -> None:
+        """Wait for the program. Raises ``SourceFailed`` with the end of stderr if it failed."""
+        ...
+
+
+class DumpSource(Protocol):
+    """A database that can be dumped."""
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def address(self) -> str:
+        """Identifies the server if its system identifier is unreadable."""
+        ...
+
+    @property
+    def dump_format(self) -> str:
+        """``CUSTOM_FORMAT`` or ``DIRECTORY_FORMAT``."""
+        ...
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+    def dump(self, major: int, arguments: Sequence[str]) -> AbstractContextManager[DumpProcess]:
+        """Start pg_dump with additional arguments. Leaving the block terminates pg_dump.
+
+        Raises:
+            SourceFailed: pg_dump failed or cannot be started.
+            PreflightFailed: no pg_dump supports this major version.
+        """
+        ...
+
+
+class PsycopgSession:
+    """A session over libpq."""
+
+    def __init__(self, connection: psycopg.Connection[tuple[Any, ...]]) -> None:
+        self._connection = connection
+
+    def execute(self, query: str, /) -> QueryResult:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            return self._connection.execute(query)
+        except psycopg.Error as error:
+            raise StatementFailed(str(error), error.sqlstate or "") from None  # the cause may quote rows
+
+    def scan(self, scan: TableScan) -> None:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            _scan(self._connection.pgconn, scan)
+        except psycopg.Error as error:
+            raise StatementFailed(str(error), error.sqlstate or "") from None  # the cause may quote rows
+
+    def cancel(self) -> None:
+        with suppress(Exception):  # the statement or the connection has already ended
+            self._connection.cancel_safe(timeout=5)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def _scan(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> None:
+    """Run a COPY on libpq directly: psycopg's own interface takes several times as long for each row."""
+    from psycopg import errors, pq  # noqa: PLC0415 - slow to import
+
+    def wait(event: int) -> None:
+        poll = select.poll()
+        poll.register(libpq.socket, event)
+        poll.poll()
+        libpq.consume_input()
+
+    libpq.send_query(scan.statement.encode())
+    while libpq.flush():
+        wait(select.POLLOUT)
+    while True:
+        while libpq.is_busy():
+            wait(select.POLLIN)
+        result = libpq.get_result()
+        if result is None:
+            return
+        if result.status == pq.ExecStatus.COPY_OUT:
+            while _add_received_rows(libpq, scan):
+                wait(select.POLLIN)
+        elif result.status == pq.ExecStatus.COMMAND_OK:
+            scan.rows = result.command_tuples or 0
+        else:
+            raise errors.error_from_result(result)
+
+
+def _add_received_rows(libpq: psycopg.pq.abc.PGconn, scan: TableScan) -> bool:
+    """Add the rows in libpq's buffer to the totals, and return whether more will come."""
+    lines = []
+    while (received := libpq.get_copy_data(1))[0] > 0:
+        lines.append(received[1])
+    scan.add(lines)
+    return received[0] == 0
+
+
+@dataclass(frozen=True)
+class NetworkDatabase:
+    """A database that local client programs dump or restore through a connection string."""
+
+    dsn: Dsn
+    staging: Path | None
+    """The directory for a parallel dump. With ``None``, nothing is written to disk."""
+    bin_dirs: tuple[Path, ...]
+
+    @property
+    def display_name(self) -> str:
+        return self.dsn.display_name
+
+    @property
+    def address(self) -> str:
+        parameters = self.dsn.parameters
+        return f"{parameters.get('host') or parameters.get('hostaddr') or ''}:{parameters.get('port', '5432')}"
+
+    @property
+    def dump_format(self) -> str:
+        return CUSTOM_FORMAT if self.staging is None else DIRECTORY_FORMAT
+
+    def connect(self) -> PsycopgSession:
+        import psycopg  # noqa: PLC0415 - slow import
+
+        try:
+            return PsycopgSession(self.dsn.connect())
+        except psycopg.Error as error:
+            raise SourceFailed(
+                f"{self.display_name}: {process.tail(str(error))}", "check the dsn, then run: drkit check"
+            ) from error
+
+    @contextmanager
+    def dump(self, major: int, arguments: Sequence[str]) -> Iterator[LocalDumpProcess]:
+        program = programs.find_client("pg_dump", major, self.bin_dirs)
+        with ExitStack() as stack:
+            dump = None
+            if self.staging is None:
+                running = self._spawn([program, "--format=custom", "--compress=0", *arguments])
+            else:
+                dump = stack.enter_context(workspace(self.staging)) / "dump"
+                running = self._stage(program, dump, arguments)
+            stack.callback(process.stop, running)
+            yield LocalDumpProcess(running, self.display_name, Path(program).name, dump)
+
+    @property
+    def database(self) -> str:
+        return self.dsn.database
+
+    @property
+    def application(self) -> str:
+        return self.dsn.application
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        return (self.database, "postgres", "template1")
+
+    def server(self) -> NetworkDatabase:
+        return self
+
+    def with_database(self, database: str) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_database(database))
+
+    def with_login(self, login: Login) -> NetworkDatabase:
+        return replace(self, dsn=self.dsn.with_login(login))
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:  # noqa: ARG002 - all formats work, and free space is unknown
+        self.pg_restore(major)
+
+    def pg_restore(self, major: int) -> PgRestore:
+        return LocalPgRestore([programs.find_client("pg_restore", major, self.bin_dirs)], self.dsn)
+
+    def has_failed_over(self, error: DrkitError) -> bool:  # noqa: ARG002 - required by the protocol
+        """Return false: a connection string does not identify the server behind it."""
+        return False
+
+    def _spawn(self, argv: list[str]) -> subprocess.Popen[bytes]:
+        with libpq_environment(self.dsn) as (env, fds):
+            return process.spawn(argv, env=env, pass_fds=fds, large_buffers=True)
+
+    def _stage(self, program: str, dump: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Write a parallel directory dump to disk, then stream it as a tar."""
+        argv = [program, "--format=directory", f"--jobs={_JOBS}", "--compress=0", f"--file={dump}", *arguments]
+        child = self._spawn(argv)
+        try:
+            LocalDumpProcess(child, self.display_name, Path(program).name).finish()
+        finally:
+            process.stop(child)
+        # A reproducible archive lets the vault deduplicate an unchanged database.
+        tar = ["tar", "--create", "--file=-", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]
+        return process.spawn([*tar, f"--directory={dump}", "."], env=process.clean_environment())
+
+
+class LocalDumpProcess:
+    """A ``DumpProcess`` on this machine."""
+
+    def __init__(self, child: subprocess.Popen[bytes], label: str, name: str, directory: Path | None = None) -> None:
+        self.directory = directory
+        """The files of a directory dump."""
+        self._child, self._label, self._name = child, label, name
+        assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+        self._stderr = process.TailReader(child.stderr)
+
+    def fileno(self) -> int:
+        assert self._child.stdout is not None  # noqa: S101 - spawn's default is a pipe
+        return self._child.stdout.fileno()
+
+    def abort(self) -> None:
+        self._child.kill()
+
+    def finish(self) -> None:
+        status = self._child.wait()
+        if status != 0:
+            outcome = "was killed" if status < 0 else f"ended with status {status}"
+            raise SourceFailed(f"{self._label}: {self._name} {outcome}\n{process.tail(self._stderr.text())}")
+
+
+class DatabaseServer(Protocol):
+    """A running server and a database to restore into, which need not exist yet.
+
+    In all methods, ``major`` is the higher of the server's and pg_dump's major version.
+    """
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    @property
+    def application(self) -> str:
+        """The ``application_name`` by which a restore recognizes its own sessions."""
+        ...
+
+    @property
+    def maintenance_databases(self) -> tuple[str, ...]:
+        """The databases to try, in order, for server-wide queries."""
+        ...
+
+    def with_database(self, database: str) -> DatabaseServer: ...
+
+    def with_login(self, login: Login) -> DatabaseServer: ...
+
+    def connect(self) -> ManagedSession:
+        """Open a session. Raises ``SourceFailed``."""
+        ...
+
+    def check_can_load(self, major: int, dump_format: str, disk_bytes: int | None) -> None:
+        """Check for the required programs and disk space, without changing anything.
+
+        Args:
+            disk_bytes: the size of the original database, if known.
+
+        Raises:
+            PreflightFailed: a requirement is not met.
+        """
+        ...
+
+    def pg_restore(self, major: int) -> PgRestore: ...
+
+    def has_failed_over(self, error: DrkitError) -> bool:
+        """Return whether the server was lost or replaced, so that the work can restart on its successor."""
+        ...
+
+
+class RestoreDestination(Protocol):
+    """A target database, whose server may change during a restore."""
+
+    @property
+    def display_name(self) -> str: ...
+
+    @property
+    def database(self) -> str: ...
+
+    def server(self) -> DatabaseServer:
+        """Return the current server. Raises ``SourceFailed`` if there is none."""
+        ...

@@ -1,0 +1,157 @@
+"""Sources for PostgreSQL servers that are reached by a connection string: ``database`` and ``globals``."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import KW_ONLY, asdict, dataclass, field
+from threading import Event
+from typing import TYPE_CHECKING, Any
+
+from drkit.common.errors import SourceFailed, SourceInterrupted
+from drkit.common.process import tail
+from drkit.common.streams import MemoryStream
+from drkit.sources.postgres import dump, roles, system_catalog
+from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.sql_session import indicates_server_loss
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.sources.postgres.client.connection import Dsn
+    from drkit.sources.postgres.client.database_access import DumpSource
+    from drkit.steps.source import SourceStream
+
+
+@contextmanager
+def _classify_errors(server_reached: Event) -> Iterator[None]:
+    """Raise ``SourceInterrupted`` for a failure that a restart or failover of the server causes.
+
+    A refused connection counts only if the server was reached before, so that a wrong address fails at once.
+    """
+    try:
+        yield
+    except SourceFailed as error:
+        if indicates_server_loss(error.message) or (server_reached.is_set() and "Connection refused" in error.message):
+            server_reached.set()
+            raise SourceInterrupted(error.message, error.hint) from error
+        raise
+    server_reached.set()
+
+
+@dataclass(frozen=True)
+class _NetworkStream:
+    stream: SourceStream
+    server_reached: Event
+
+    def fileno(self) -> int:
+        return self.stream.fileno()
+
+    def finish(self) -> None:
+        with _classify_errors(self.server_reached):
+            self.stream.finish()
+
+    def details(self) -> dict[str, Any]:
+        return self.stream.details()
+
+
+@dataclass(frozen=True)
+class DatabaseSource:
+    """One database, as one consistent dump."""
+
+    name: str
+    dsn: Dsn
+    _: KW_ONLY
+    content_checksums: bool
+    staging: Path | None
+    bin_dirs: tuple[Path, ...]
+    kind: str = "database"
+    vaults: Sequence[str] = ("databases",)
+    server_reached: Event = field(default_factory=Event, repr=False, compare=False)
+    """Set once the server has answered. All sources of one server share it."""
+
+    @property
+    def file_name(self) -> str:
+        """The file name. ``pg_restore`` reads a ``.dump`` directly, and a ``.tar`` after unpacking."""
+        return "database.dump" if self.staging is None else "database.tar"
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        access = NetworkDatabase(self.dsn, self.staging, self.bin_dirs)
+        with ExitStack() as stack:
+            with _classify_errors(self.server_reached):
+                stream = stack.enter_context(open_dump(access, checksums=self.content_checksums))
+            yield _NetworkStream(stream, self.server_reached)
+
+
+@contextmanager
+def open_dump(access: DumpSource, *, checksums: bool) -> Iterator[DumpStream]:
+    """Start a dump and stop it on exit. See ``drkit.sources.postgres.dump`` for the errors."""
+    with closing(dump.start_dump(access, checksums=checksums)) as running:
+        yield DumpStream(running)
+
+
+@dataclass(frozen=True)
+class DumpStream:
+    """A running dump as a source's stream."""
+
+    running: dump.DatabaseDump
+
+    def fileno(self) -> int:
+        return self.running.fileno()
+
+    def finish(self) -> None:
+        self.running.finish()
+
+    def abort(self) -> None:
+        """Make the dump fail immediately."""
+        self.running.abort()
+
+    def details(self) -> dict[str, Any]:
+        facts = asdict(self.running.facts())
+        # Signed JSON contains only integers, so that signatures do not depend on float formatting.
+        facts["clock_offset_seconds"] = round(facts["clock_offset_seconds"])
+        return {**facts, "dump_format": self.running.access.dump_format}
+
+
+@dataclass(frozen=True)
+class GlobalsSource:
+    """The roles, memberships and settings of a server, read through the first DSN that works."""
+
+    name: str
+    dsns: tuple[Dsn, ...]
+    bin_dirs: tuple[Path, ...]
+    databases: tuple[str, ...] = ()
+    """The sources that are on this server."""
+    kind: str = "globals"
+    vaults: Sequence[str] = ("databases",)
+    file_name: str = "globals.sql"
+    server_reached: Event = field(default_factory=Event, repr=False, compare=False)
+
+    @contextmanager
+    def open(self) -> Iterator[SourceStream]:
+        with _classify_errors(self.server_reached):
+            result = self._dump()
+        details: dict[str, Any] = {"passwords": result.passwords, "digest": roles.script_digest(result.sql)}
+        details["databases"] = list(self.databases)
+        if not result.passwords:
+            warning = "only a superuser can back up the passwords of roles; set them again after a restore"
+            details["warnings"] = [f"{self.name}: {warning}"]
+        with MemoryStream(result.sql, details) as stream:
+            yield stream
+
+    def _dump(self) -> roles.Globals:
+        import psycopg  # noqa: PLC0415 - see Dsn.connect
+
+        message = "no database of this server is configured"
+        for dsn in self.dsns:
+            try:
+                with dsn.connect() as connection:
+                    major = connection.info.server_version // 10000
+                    role = system_catalog.current_role(connection)
+                return roles.dump_globals(dsn, major, self.bin_dirs, role=role)
+            except psycopg.Error as error:
+                message = f"{dsn.display_name}: {tail(str(error))}"
+            except SourceFailed as error:  # the owner of one database must not block the roles of all
+                message = error.message
+        raise SourceFailed(message, "check the dsn, then: drkit check")

@@ -1,0 +1,115 @@
+"""What a dump does not say about extensions: their versions, their own tables, and the rows that need them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal, split_identifiers
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from drkit.common.source_details import SourceDetails
+    from drkit.sources.postgres.client.sql_session import SqlSession
+
+
+# A default, a check or an index can be left out. A column type, a parent table or a generated column cannot.
+_NEEDED_FOR_ROWS = """
+with recursive dependent (extension, classid, objid) as (
+    select extname, tableoid, oid from pg_extension
+    union select extension, d.classid, d.objid from pg_depend d
+      join dependent on (d.refclassid, d.refobjid) = (dependent.classid, dependent.objid)
+)
+select extension from dependent where classid = 'pg_class'::regclass
+   and objid in (select oid from pg_class where relkind = 'r')
+    or classid = 'pg_attrdef'::regclass and objid in (
+       select d.oid from pg_attrdef d join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
+        where attgenerated <> '')
+ group by 1 order by 1"""
+_SCHEMAS = """
+select distinct nspname from pg_extension join pg_namespace n on n.oid = extnamespace
+ where nspname <> 'pg_catalog' order by 1"""
+_MEMBER_TABLES = """
+select c.oid::regclass::text, extname from pg_class c
+  join pg_depend on (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')
+  join pg_extension e on e.oid = refobjid where relkind = 'r' order by 1"""
+
+
+def read_extension_facts(session: SqlSession) -> dict[str, Any]:
+    """Return the extensions' ``schemas``, the extension of each of their ``tables``, and those ``needed_for_rows``."""
+    return {
+        "schemas": [name for (name,) in session.execute(_SCHEMAS)],
+        "needed_for_rows": [name for (name,) in session.execute(_NEEDED_FOR_ROWS)],
+        "tables": {table: extension for table, extension in session.execute(_MEMBER_TABLES)},  # noqa: C416 - rows
+    }
+
+
+def installed_versions(session: SqlSession) -> dict[str, str]:
+    """Return the version of each extension in the database."""
+    rows = session.execute("select extname, extversion from pg_catalog.pg_extension order by 1")
+    return {str(name): str(version) for name, version in rows}
+
+
+def list_missing(session: SqlSession, details: SourceDetails) -> list[str]:
+    """Return the extensions that the server cannot create, and without which rows of the dump would be refused."""
+    available = {name for (name,) in session.execute("select name from pg_catalog.pg_available_extensions")}
+    needed = details.get("extensions", {}).get("needed_for_rows", details["versions"]["extensions"])
+    missing = set(needed) - available
+    if version := details["versions"]["extensions"].get("timescaledb"):
+        query = "select 1 from pg_available_extension_versions where name = 'timescaledb' and version = "
+        if "timescaledb" in available and not session.execute(query + quote_literal(version)).fetchall():
+            missing.add(f"timescaledb in version {version}")
+    return sorted(missing)
+
+
+def describe_changed_versions(session: SqlSession, details: SourceDetails) -> list[str]:
+    """Return a warning for each extension that has another version. A dump creates the server's default one."""
+    original = details["versions"]["extensions"]
+    return [
+        f"extension {name} has version {version}, had {original[name]}"
+        for name, version in installed_versions(session).items()
+        if original.get(name, version) != version
+    ]
+
+
+def move_statement(session: SqlSession, name: str, definition: str) -> str:
+    """Return the statement, if any, that moves an existing extension into the schema that its definition names."""
+    schema = definition.strip().removesuffix(";").rpartition(" WITH SCHEMA ")[2]
+    query = "select nspname from pg_extension join pg_namespace n on n.oid = extnamespace where extname = "
+    if split_identifiers(schema) in map(tuple, session.execute(query + quote_literal(name))):
+        return ""
+    return f"ALTER EXTENSION {quote_identifier(name)} SET SCHEMA {schema};"
+
+
+def _tables(details: SourceDetails) -> Mapping[str, str]:
+    return dict(details.get("extensions", {}).get("tables", {}))  # absent from older backups
+
+
+def list_lost_tables(session: SqlSession, details: SourceDetails) -> list[tuple[str, str]]:
+    """Return the tables that were added to an extension by hand, and that extension. No dump has them."""
+    if not _tables(details):
+        return []
+    unchanged = dict(installed_versions(session).items() & details["versions"]["extensions"].items())
+    created = {table for table, _ in session.execute(_MEMBER_TABLES)}
+    return [(table, name) for table, name in _tables(details).items() if name in unchanged and table not in created]
+
+
+def require_tables_statement(details: SourceDetails) -> str:
+    """Return a statement that fails if a table of an extension is missing."""
+    return f"select {', '.join(f'{quote_literal(table)}::pg_catalog.regclass' for table in _tables(details))};"
+
+
+def delete_initial_rows_statement(table: Sequence[str], *, keep: Iterable[str]) -> str:
+    """Return a statement that deletes the rows which CREATE EXTENSION has inserted and which the dump has too.
+
+    Args:
+        table: the schema and name of an extension's configuration table.
+        keep: the extensions that an administrator has prepared, whose rows stay.
+    """
+    name = quote_literal(".".join(map(quote_identifier, table)))
+    body = f"""declare condition text; begin
+        select c into strict condition from pg_extension, unnest(extconfig, extcondition) as config (t, c)
+         where t = {name}::regclass and extname <> all (array[{", ".join(map(quote_literal, keep))}]::name[]);
+        execute 'delete from only ' || {name} || ' ' || condition;
+    exception when no_data_found or insufficient_privilege or foreign_key_violation then null; end"""  # noqa: S608 - quoted
+    return f"do {quote_literal(body)};"

@@ -1,0 +1,158 @@
+"""Fit the entries of a dump to the target server, so that they compute what they did on the source."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from drkit.sources.postgres import extensions
+from drkit.sources.postgres.client.sql_session import split_identifiers
+from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, for_newer_servers
+from drkit.sources.postgres.load import background_jobs
+from drkit.sources.postgres.load.refused_rows import allow_nulls_statement
+from drkit.sources.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
+
+if TYPE_CHECKING:
+    from drkit.common.source_details import SourceDetails
+    from drkit.sources.postgres.client.sql_session import SqlSession
+    from drkit.sources.postgres.dump_format import Toc, TocEntry
+
+
+_EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
+_WITH_EXPRESSIONS = (
+    *("TABLE", "VIEW", "MATERIALIZED VIEW", "DOMAIN", "DEFAULT"),
+    *("TRIGGER", "POLICY", "RULE", "FUNCTION", "PROCEDURE"),
+)
+_NEEDS_SETTINGS = re.compile(
+    rb"GENERATED ALWAYS AS \(|\nPARTITION BY |DISTINCT FROM |NULLIF\(| USING \(|CASE \S|'::money"
+    rb"|ROW\(|\) (IN|\S+ ANY|\S+ ALL) \( SELECT"
+)
+"""DISTINCT FROM, NULLIF, USING, CASE and comparisons of rows use operators that pg_dump cannot qualify: citext would
+compare as text."""
+_GENERATED_BY_FUNCTION = re.compile(rb'GENERATED ALWAYS AS \(.*\.(\w+|"[^"]+")\(', re.DOTALL)
+_WORD = re.compile(rb"[\w\x80-\xff]+")
+_EMPTY_PATH = b"\nset local search_path = '';\n"
+_RESET = _EMPTY_PATH + "".join(f"set local {name} = {value};" for name, value in PARSER_SETTINGS.items()).encode()
+_ENCODING_AND_SUPERUSER = "select getdatabaseencoding(), current_setting('is_superuser')::bool"
+_TABLESPACES = "select spcname from pg_tablespace where has_tablespace_privilege(oid, 'create')"
+_COLLATIONS = """select collname from pg_collation
+ where collnamespace = 'pg_catalog'::regnamespace
+   and collencoding in (-1, pg_char_to_encoding(getdatabaseencoding()))"""
+MISSING_COLLATION = "collation {name} is not available; the database's default is used, which may sort differently"
+_COLLATED = ("TABLE", "DOMAIN", "TYPE", "INDEX", "VIEW", "MATERIALIZED VIEW")
+_SYSTEM_COLLATION = re.compile(rb"""'[^']*'|"[^"]*"| COLLATE (?:"?pg_catalog"?\.)?("[^"]+"|\w++)(?!\.)""")
+
+
+def find_late_tables(toc: Toc) -> set[tuple[str, ...]]:
+    """Return the tables whose generated columns may read other tables, and would silently find them empty."""
+    tables = (entry for entry in toc.entries if entry.kind == "TABLE")
+    calls = {toc.name(entry): call[0] for entry in tables if (call := _GENERATED_BY_FUNCTION.search(entry.definition))}
+    readers = _functions_that_may_read(toc) if calls else set()
+    return {name for name, call in calls.items() if not readers.isdisjoint(_WORD.findall(call.lower()))}
+
+
+def _functions_that_may_read(toc: Toc) -> set[bytes]:
+    """Return the first word of the name of each function that has a query, or names such a function."""
+    users: defaultdict[bytes, set[bytes]] = defaultdict(set)
+    for entry in toc.entries:
+        if entry.kind == "FUNCTION":
+            name = _WORD.findall(entry.tag.lower())[:1]
+            for word in _WORD.findall(entry.definition.lower()):
+                users[word].update(name)
+    readers: set[bytes] = set()
+    pending = [b"from", b"table"]
+    while pending:
+        found = users[pending.pop()] - readers
+        readers |= found
+        pending += found
+    return readers
+
+
+class EntryAdapter:
+    """Rewrites the entries of one dump for one empty database.
+
+    Args:
+        details: the dump's details from the descriptor.
+        warnings: receives a message for each tablespace and collation that is replaced.
+    """
+
+    def __init__(self, toc: Toc, session: SqlSession, details: SourceDetails, warnings: list[str]) -> None:
+        self._toc, self._session, self._details, self._warnings = toc, session, details, warnings
+        self._tablespaces = {"", "pg_default", *(name for (name,) in session.execute(_TABLESPACES))}
+        self._collations = {name for (name,) in session.execute(_COLLATIONS)}
+        tables = details["fingerprint"]["tables"]
+        self._tables = {split_identifiers(name): name for name in tables}
+        self._plain_tables = {key: name for key, name in self._tables.items() if "partition_of" not in tables[name]}
+        missing = {toc.text(entry.tablespace) for entry in toc.entries} - self._tablespaces
+        warnings += [f"tablespace {name} is not available; the default tablespace is used" for name in sorted(missing)]
+        self._prepared_extensions = extensions.installed_versions(session)
+        ((self._encoding, self._is_superuser),) = session.execute(_ENCODING_AND_SUPERUSER)
+        self.ids_needing_path: set[int] = set()
+        """The entries that get the source's settings although they show no expression."""
+
+    def adapt(self, entry: TocEntry, *, freeze: bool) -> TocEntry:
+        """Fit an entry to the target's tablespaces and collations, and give its expressions the source's settings.
+
+        Args:
+            freeze: all tables are known to be created by this load, so they may be truncated and loaded frozen.
+        """
+        if self._toc.text(entry.tablespace) not in self._tablespaces:
+            entry = replace(entry, tablespace=b"")
+        if entry.kind in _COLLATED:
+            entry = replace(entry, definition=_SYSTEM_COLLATION.sub(self._available_collation, entry.definition))
+        table = self._tables.get(self._toc.name(entry), "") if entry.kind == "TABLE" else ""
+        if nullable := self._details["fingerprint"]["tables"].get(table, {}).get("nullable"):
+            entry = replace(
+                entry, definition=entry.definition + self._toc.encode(allow_nulls_statement(table, nullable))
+            )
+        if entry.kind == "EXTENSION" and self._toc.text(entry.tag) in self._prepared_extensions:
+            move = extensions.move_statement(self._session, self._toc.text(entry.tag), self._toc.text(entry.definition))
+            entry = replace(entry, definition=entry.definition + self._toc.encode(move))
+        entry = self._with_settings(for_newer_servers(entry), freeze=freeze)
+        return background_jobs.suspend(self._toc, entry, self._details, is_superuser=self._is_superuser)
+
+    def _with_settings(self, entry: TocEntry, *, freeze: bool) -> TocEntry:
+        if entry.kind == TABLE_DATA:
+            copy = self._copy_statement(entry, freeze=freeze)
+            return replace(entry, copy=self._toc.encode(self.settings(entry)) + copy)
+        has_expressions = entry.kind in _WITH_EXPRESSIONS and _NEEDS_SETTINGS.search(entry.definition)
+        if entry.kind in _EVALUATING or has_expressions or entry.id in self.ids_needing_path:
+            return replace(entry, definition=self._toc.encode(self.settings(entry)) + entry.definition + _RESET)
+        if entry.section == POST_DATA and entry.definition:  # in a single transaction, the path of COPY persists
+            return replace(entry, definition=_EMPTY_PATH + entry.definition)
+        return entry
+
+    def _copy_statement(self, entry: TocEntry, *, freeze: bool) -> bytes:
+        """Load rows frozen, which speeds up the load and the index builds."""
+        name = self._plain_tables.get(self._toc.name(entry))
+        if self._toc.name(entry) not in self._tables:
+            delete = extensions.delete_initial_rows_statement(self._toc.name(entry), keep=self._prepared_extensions)
+            return self._toc.encode(delete) + entry.copy
+        if name is None or not freeze:
+            return entry.copy
+        return self._toc.encode(f"truncate only {name};") + entry.copy.rstrip(b";\n") + b" (freeze);\n"
+
+    def _available_collation(self, match: re.Match[bytes]) -> bytes:
+        name = self._toc.text(match[1])
+        if not name or split_identifiers(name)[0] in self._collations:
+            return match[0]
+        warning = MISSING_COLLATION.format(name=name)
+        if warning not in self._warnings:
+            self._warnings.append(warning)
+        return b' COLLATE pg_catalog."default"'
+
+    def settings(self, entry: TocEntry) -> str:
+        """Return the statement that gives the current transaction the settings for the entry's expressions."""
+        owner, schema = self._toc.text(entry.owner), self._toc.text(entry.schema)
+        is_refresh = entry.kind == "MATERIALIZED VIEW DATA"
+        settings = owner_settings(self._details, owner=owner, schema=schema, parser=is_refresh)
+        if is_refresh:
+            settings["row_security"] = "on"  # pg_restore turns it off, which fails if a policy applies to the owner
+        elif "lc_monetary" in self._details["session"]:  # amounts are read as pg_dump wrote them
+            settings["lc_monetary"] = self._details["session"]["lc_monetary"]
+        if entry.kind == TABLE_DATA and self._details["encoding"] == "SQL_ASCII":
+            settings["client_encoding"] = self._encoding  # otherwise COPY stores invalid text in a UTF8 database
+        settings["client_min_messages"] = "error"  # a function may warn about every row
+        return set_statement(settings, local=True)

@@ -1,0 +1,73 @@
+"""Tell from the text of a dump's entry whether creating it can run code, and whether that needs a superuser."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from drkit.sources.postgres.dump_format import TocEntry
+
+
+ROUTINES = ("FUNCTION", "PROCEDURE")
+
+# Scanned from the left, so that quoted text cannot imitate the parts that PostgreSQL only stores.
+_TOKEN = re.compile(
+    rb"""\n[ ]{4}AS[ ][$'].*
+    | \n[ ]{4}SET[ ]%(name)s[ ]TO[ ]%(text)s(?:,[ ]%(text)s)*
+    | \bOPTIONS[ ]\((?:\n[ ]{4}%(name)s[ ]%(text)s,?)+\n\)
+    | "[^"]*"
+    | (?P<planned>GENERATED[ ]ALWAYS[ ]AS[ ]\(|\nPARTITION[ ]BY[ ])
+    | (?P<literal>%(text)s)(?:::(?P<type>%(name)s(?:\.%(name)s)?))?"""
+    % {b"name": rb'(?:(?:"[^"]*")++|\w++)', b"text": rb"(?:'[^']*')++"},
+    re.VERBOSE | re.DOTALL,
+)
+_TRUSTED_LANGUAGE = re.compile(rb'\n    LANGUAGE "?(sql|plpgsql)\b')
+_PRIVILEGED_OPTION = re.compile(rb' (LEAKPROOF|SUPPORT)\b|\n    SET (?!"?search_path\b)\S+ TO ')
+_UNTRUSTED_LANGUAGE = re.compile(rb"(?<! RETURNS trigger)\n    LANGUAGE (c|internal|\w+u)\b(?! IMMUTABLE)")
+
+
+def may_run_code(entry: TocEntry, enums: Container[bytes] = ()) -> bool:
+    """Return whether the entry has an expression that is planned, or a literal whose type may have checks.
+
+    A dump qualifies a type unless it is built in. A literal without one can get any type from an overloaded function.
+    """
+    for token in _TOKEN.finditer(entry.definition):
+        name = token["type"] or b"unknown"
+        is_built_in = b"." not in name and name.strip(b'"') != b"unknown"
+        if token["planned"] or (token["literal"] and not is_built_in and name not in enums):
+            return True
+    return False
+
+
+def is_ordinary_routine(entry: TocEntry) -> bool:
+    """Return whether the entry is a function or procedure that any role can create."""
+    if entry.kind not in ROUTINES or _PRIVILEGED_OPTION.search(entry.definition):
+        return False
+    return _TRUSTED_LANGUAGE.search(entry.definition) is not None
+
+
+def find_enums(entries: Sequence[TocEntry]) -> dict[int, bytes]:
+    """Return the qualified name of each enum type, by the id of its entry."""
+    types = ((entry, entry.drop.removeprefix(b"DROP TYPE ").rstrip(b";\n")) for entry in entries)
+    return {entry.id: name for entry, name in types if entry.definition.startswith(b"CREATE TYPE %s AS ENUM" % name)}
+
+
+def find_extension_children(entries: Sequence[TocEntry]) -> set[int]:
+    """Return the tables that inherit only from an extension's tables. Creating one requires owning its parent."""
+    tables = {entry.id: entry for entry in entries if entry.kind in ("TABLE", "FOREIGN TABLE")}
+    children = (entry for entry in tables.values() if b"\nINHERITS (" in entry.definition)
+    return {entry.id for entry in children if tables.keys().isdisjoint(entry.dependencies)}
+
+
+def find_closed_functions(entries: Sequence[TocEntry]) -> set[int]:
+    """Return the functions that PUBLIC may not call, and whose language gives them the server's own privileges.
+
+    Immutable ones are left out, because indexes and generated columns need them.
+    """
+    privileges = (entry for entry in entries if entry.kind == "ACL" and b" FROM PUBLIC;" in entry.definition)
+    revoked = {number for entry in privileges for number in entry.dependencies}
+    routines = (entry for entry in entries if entry.id in revoked and entry.kind in ROUTINES)
+    return {entry.id for entry in routines if _UNTRUSTED_LANGUAGE.search(entry.definition)}

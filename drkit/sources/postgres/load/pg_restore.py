@@ -1,0 +1,355 @@
+"""Run pg_restore on selected entries of a dump, and report which statements PostgreSQL refused.
+
+Each run gets its own table of contents, in which every statement carries its entry's id. pg_restore quotes a refused
+statement, so the id shows what is missing. Messages also quote names and rows, which may imitate an id or another
+message. Both therefore carry a random number.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import secrets
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Protocol
+
+from drkit.common import process
+from drkit.common.disclosure.sql_text import public_reason
+from drkit.common.errors import RestoreFailed
+from drkit.common.streams import new_memory_file, widen_pipe, write_all
+from drkit.sources.postgres.client import sql_session
+from drkit.sources.postgres.client.connection import UNDO_DATABASE_ROLE, libpq_environment
+from drkit.sources.postgres.dump_format import (
+    TABLE_DATA,
+    DumpReader,
+    InvalidDump,
+    barrier_entry,
+    file_blocks,
+    statement_entry,
+)
+from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from drkit.sources.postgres.client.connection import Dsn
+    from drkit.sources.postgres.dump_format import Toc, TocEntry
+
+
+SESSION_OPTIONS = (
+    "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"
+    " -c default_transaction_read_only=off -c exit_on_error=off"
+)
+_SESSION_SETUP = f"{UNDO_DATABASE_ROLE};\n{set_statement(NEUTRAL_SETTINGS, local=False)}"
+
+_COLOR = secrets.randbits(64)
+MESSAGE_ENVIRONMENT = {"PG_COLOR": "always", "PG_COLORS": f"locus={_COLOR}"}
+"""Makes pg_restore print a number, which the server never sees, as the color of its name in each message."""
+
+_ENTRY_MARKER = f"drkit entry {secrets.token_hex(6)}-"
+_ENTRY_ID = re.compile(rf"{_ENTRY_MARKER}(\d+)\.")
+_MESSAGE_START = re.compile(r"^pg_restore: ", re.MULTILINE)
+_SERVER_ERROR = re.compile(r"\b[^\s:]+ ?:  (.*)")
+_BAD_INPUT = re.compile(
+    r"invalid byte sequence|has no equivalent in|no partition of|row is too big|COPY .*, line \d+, column "
+)
+_COMPLETED = "errors ignored on restore"
+_ERROR_START = (
+    r"^pg_restore: error: [^:\n]*: "
+    r"(?!ERROR:.*\n(?:(?:DETAIL|HINT):.*\n)*CONTEXT:  (?:remote SQL command|PL/pgSQL function .* at RAISE$))"
+)
+"""Excludes the errors that a foreign server or a function of the database raised, whatever their text."""
+_CONTENTION = re.compile(
+    _ERROR_START + r"ERROR:  (deadlock detected|out of shared memory|could not (serialize access|obtain lock)"
+    r"|tuple concurrently)",
+    re.MULTILINE,
+)
+"""Errors of the server that smaller transactions or a single session may avoid."""
+_SERVER_FAILURE = re.compile(
+    _ERROR_START
+    + r"(FATAL:|PANIC:|server closed the|no connection to|connection not open|SSL |could not (send|receive)"
+    r"|ERROR:  (out of memory|canceling statement|terminating |temporary file size exceeds|invalid page in"
+    r"|parallel worker failed|lost connection to parallel|database is not accepting|too many dynamic shared"
+    r"|cannot execute [A-Z ]+ (in a read-only transaction|during recovery)"
+    r"|could not (extend|write|read block|fsync|resize|truncate|seek|map dynamic|fork|create (file|directory))"
+    r"|could not \w+ (from )?(temporary|shared memory)"
+    r"|could not .*: (No space left on device|Disk quota exceeded|Input/output error|Read-only file system"
+    r"|Cannot allocate memory|Too many open files( in system)?)$))",
+    re.MULTILINE,
+)
+"""Errors of the server rather than of one object. They fail the load, which can then be resumed."""
+_UNKNOWN_TO_OLDER_SERVERS = "SET transaction_timeout = 0;"
+
+
+class PgRestore(Protocol):
+    """pg_restore, connected to one database."""
+
+    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:
+        """Pass an archive of ``size`` bytes to the program, and return its exit status and stderr.
+
+        Args:
+            as_file: provide the archive as a file instead of a pipe, as ``--jobs`` requires.
+
+        Raises:
+            RestoreFailed: the exit status is unknown.
+        """
+        ...
+
+
+def pg_restore_command(program: Sequence[str], database: str, extra: Sequence[str] = ()) -> list[str]:
+    """Return a pg_restore command line. All connection parameters but the database come from the environment."""
+    name = database.replace("\\", "\\\\").replace("'", "\\'")
+    return [*program, "--no-password", f"--dbname=dbname='{name}'", *extra]
+
+
+@contextmanager
+def restore_environment(dsn: Dsn) -> Iterator[tuple[dict[str, str], tuple[int, ...]]]:
+    """Yield the environment and file descriptors for pg_restore, including ``SESSION_OPTIONS``."""
+    with libpq_environment(dsn) as (env, fds):
+        options = f"{env.get('PGOPTIONS', '')} {SESSION_OPTIONS}".strip()
+        yield {**env, **MESSAGE_ENVIRONMENT, "PGOPTIONS": options}, fds
+
+
+@dataclass(frozen=True)
+class LocalPgRestore:
+    """A ``PgRestore`` on this machine. It writes nothing to disk."""
+
+    program: Sequence[str]
+    dsn: Dsn
+
+    def run(self, options: Sequence[str], blocks: Iterable[bytes], size: int, *, as_file: bool) -> tuple[int, bytes]:  # noqa: ARG002 - reads until EOF
+        argv = pg_restore_command(self.program, self.dsn.database, options)
+        with ExitStack() as stack:
+            env, fds = stack.enter_context(restore_environment(self.dsn))
+            if as_file:
+                file = stack.enter_context(new_memory_file())
+                file.writelines(blocks)
+                file.flush()
+                argv.append(f"/proc/self/fd/{file.fileno()}")
+                blocks, fds = (), (*fds, file.fileno())
+            pool = stack.enter_context(ThreadPoolExecutor(1))
+            child = process.spawn(
+                argv,
+                env=env,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                pass_fds=fds,
+                large_buffers=True,
+            )
+            stack.callback(process.stop, child)
+            assert child.stderr is not None  # noqa: S101 - spawn's default is a pipe
+            errors = pool.submit(_read_errors, os.dup(child.stderr.fileno()), child.terminate)
+            child.stderr.close()
+            assert child.stdin is not None  # noqa: S101 - opened above
+            widen_pipe(child.stdin.fileno())
+            with suppress(BrokenPipeError):  # the exit status tells whether it needed the rest
+                for block in blocks:
+                    write_all(child.stdin.fileno(), memoryview(block))
+            child.stdin.close()
+            stderr = errors.result()
+            return child.wait(), indent_imitations(stderr)
+
+
+def _read_errors(fd: int, terminate: Callable[[], None]) -> bytes:
+    output = bytearray()
+    with os.fdopen(fd, "rb") as pipe:
+        while block := pipe.read1():
+            output += block
+            if len(output) > sql_session.MAX_OUTPUT_BYTES:
+                terminate()
+                raise RestoreFailed(
+                    f"pg_restore printed more than {sql_session.MAX_OUTPUT_BYTES} bytes of errors",
+                    "look for their cause in the server's log",
+                )
+    return bytes(output)
+
+
+class StoredDump:
+    """A dump that can be read repeatedly. The caller must ``close`` it.
+
+    Args:
+        content: the directory of a directory dump, or a function that streams a custom-format dump of ``size`` bytes.
+    """
+
+    def __init__(self, content: Path | Callable[[], Generator[bytes]], size: int) -> None:
+        self._content, self._size = content, size
+        self._streams = ExitStack()
+        self._unread: DumpReader | None = None
+        self.toc, self._unread = self._open()
+
+    @property
+    def is_directory(self) -> bool:
+        return not callable(self._content)
+
+    def close(self) -> None:
+        self._streams.close()
+
+    def _open(self) -> tuple[Toc, DumpReader]:
+        blocks = self._content() if callable(self._content) else file_blocks(self._content / "toc.dat")
+        self._streams.callback(blocks.close)
+        reader = DumpReader(blocks)
+        try:
+            return reader.read_toc(), reader
+        except InvalidDump as error:
+            _drain(reader.remainder())  # a wrong checksum would be the real cause
+            raise RestoreFailed(
+                f"cannot read the dump: {error}", "extract it with drkit restore --into DIR, and run pg_restore on it"
+            ) from error
+
+    def verify(self) -> None:
+        """Read the stream to its end, where its checksum is compared, unless that has happened."""
+        if self._unread is not None:
+            _drain(self._unread.remainder())
+            self._unread = None
+
+    def table_data(self, entry: TocEntry) -> Iterator[bytes]:
+        """Read the dump again, and yield the COPY data of one table."""
+        if callable(self._content):
+            return self._open()[1].table_data(entry.id)
+        return file_blocks(self._content / entry.file_name)
+
+    def run(
+        self,
+        program: PgRestore,
+        entries: Sequence[TocEntry],
+        *options: str,
+        parallel: bool = False,
+        suffix: bytes = b"",
+    ) -> tuple[int, str]:
+        """Restore the entries, and return pg_restore's exit status and stderr.
+
+        Args:
+            suffix: additional data blocks, which follow the stream once its checksum has matched.
+
+        Raises:
+            RestoreFailed: the server or the connection failed.
+        """
+        toc = self.toc.serialize(map(_with_entry_id, entries), session_setup=_SESSION_SETUP)
+        if not callable(self._content):
+            (self._content / "toc.dat").write_bytes(toc)
+            status, stderr = program.run([*options, str(self._content)], (), 0, as_file=False)
+        elif any(entry.has_data for entry in entries):
+            reader, self._unread = self._unread or self._open()[1], None
+            size, data = len(toc) + self._size - reader.offset + len(suffix), reader.remainder()
+            status, stderr = program.run(options, itertools.chain([toc], data, [suffix]), size, as_file=False)
+            _drain(data)
+        else:
+            status, stderr = program.run(options, [toc], len(toc), as_file=parallel)
+        text = self.toc.text(stderr)
+        has_fallback = parallel or "--single-transaction" in options
+        if status not in (0, 1) or _SERVER_FAILURE.search(text) or (not has_fallback and _CONTENTION.search(text)):
+            raise restore_error(status, text)
+        return status, text
+
+    def run_atomically(
+        self, program: PgRestore, entries: Sequence[TocEntry], *options: str, before: str = "", after: str = ""
+    ) -> None:
+        """Restore tables in one transaction between two scripts, or raise ``RestoreFailed``.
+
+        Unlike ``--single-transaction``, this works with an older server, and commits only after the entire archive has
+        matched its checksum. Privileges, large objects and materialized views would not be part of the transaction.
+        """
+        script = [statement_entry(self.toc, 1, f"begin; {before}"), *entries]
+        suffix = b""
+        if not self.is_directory:
+            barrier, suffix = barrier_entry(self.toc, 2)
+            script.append(barrier)
+        script.append(statement_entry(self.toc, 3, f"{after} commit;"))
+        status, stderr = self.run(program, script, *options, suffix=suffix)
+        if errors := parse_errors(stderr):
+            raise RestoreFailed(f"pg_restore failed: {errors[0].reason}", "fix the cause and run the command again")
+        require_completed(status, stderr)
+
+
+def indent_imitations(stderr: bytes) -> bytes:
+    """Remove the colors, so that only pg_restore's own messages start a line with its name."""
+    color = f"\x1b[{_COLOR}m".encode()
+    if color not in stderr:
+        return stderr
+    return stderr.replace(b"\npg_restore: ", b"\n pg_restore: ").replace(color, b"").replace(b"\x1b[0m", b"")
+
+
+def _drain(blocks: Iterable[bytes]) -> None:
+    for _ in blocks:
+        pass
+
+
+def _with_entry_id(entry: TocEntry) -> TocEntry:
+    marker = f"{_ENTRY_MARKER}{entry.id}.".encode() * 2  # the output of another worker may interrupt one of them
+    if entry.kind == TABLE_DATA:
+        return replace(entry, tag=marker, copy=b"/* %s */ %s" % (marker, entry.copy))
+    # pg_restore parses the definitions of large objects.
+    if not entry.definition or entry.kind.startswith("BLOB") or entry.tag.startswith(b"LARGE OBJECT"):
+        return entry
+    return replace(entry, definition=b"%s\n/* %s */\n" % (entry.definition, marker))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreError:
+    """One error in pg_restore's output."""
+
+    entry_id: int | None
+    """``None`` for statements that pg_restore generates, such as ``ALTER … OWNER``."""
+    reason: str
+    """What may be shown of the error."""
+    server_message: str
+    """The first line. Like the statement, it may hold values."""
+    statement: str
+    is_bad_input: bool
+    """COPY could not read a row or find its partition, so no expression of the table was the cause."""
+
+
+def parse_errors(stderr: str) -> list[RestoreError]:
+    """Return the errors of a run without ``--jobs``."""
+    errors = []
+    for message in _MESSAGE_START.split(stderr):
+        first_line, statement = message.partition("\n")[0], message.partition("\nCommand was: ")[2].strip()
+        if message.startswith("error: COPY failed"):  # it quotes a row, never a statement
+            statement = ""
+        if message.startswith("error: ") and statement != _UNKNOWN_TO_OLDER_SERVERS:
+            ids, reason = _ENTRY_ID.findall(statement or first_line), _SERVER_ERROR.search(first_line)
+            server_message = reason[1] if reason else first_line.removeprefix("error: ")
+            details = message.partition("\nCommand was: ")[0].removeprefix(first_line)
+            errors.append(
+                RestoreError(
+                    entry_id=int(ids[-1 if statement else 0]) if ids else None,
+                    reason=public_reason(server_message + details),
+                    server_message=server_message,
+                    statement=statement,
+                    is_bad_input=_BAD_INPUT.search(message) is not None,
+                )
+            )
+    return errors
+
+
+def refused_ids(stderr: str) -> set[int]:
+    """Return the entries that a run with ``--jobs`` did not restore. The messages of its workers may be interleaved."""
+    return set(map(int, _ENTRY_ID.findall(stderr)))
+
+
+def require_completed(status: int, stderr: str) -> None:
+    """Raise ``RestoreFailed`` unless pg_restore has tried every entry."""
+    if status != 0 and _COMPLETED not in stderr.rstrip().rpartition("\n")[2]:
+        raise restore_error(status, stderr)
+
+
+def restore_error(status: int, stderr: str) -> RestoreFailed:
+    """Describe a failed run, without the quoted statements and values."""
+    messages = [message.partition("\nCommand was: ")[0] for message in _MESSAGE_START.split(stderr)]
+    if cause := _SERVER_FAILURE.search(stderr) or _CONTENTION.search(stderr):  # later errors must not displace it
+        messages = [_MESSAGE_START.split(stderr[cause.start() :])[1].partition("\nCommand was: ")[0]]
+    return RestoreFailed(
+        f"pg_restore ended with status {status}\n"
+        + process.tail("\n".join(dict.fromkeys(map(public_reason, messages)))),
+        "fix the cause on the server, then repeat the command; continue a restore with --resume",
+    )
+
+
+def is_refusal(stderr: str) -> bool:
+    """Return whether the server rejected a statement, as opposed to a failure of pg_restore itself."""
+    return _SERVER_ERROR.search(stderr) is not None

@@ -1,0 +1,199 @@
+"""Save the rows of a table whose COPY was refused.
+
+PostgreSQL never rechecks stored rows, so a working database can hold rows that it would not accept today. A check may
+also read a table that is loaded later. Constraints that reject rows are therefore removed for the load and added
+afterwards. If the rows are still refused, they are loaded in ever smaller batches, so that one costs no other.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.sources.postgres import dump_format
+from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.load import pg_restore
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable, Iterator, Sequence
+
+    from drkit.sources.postgres.client.sql_session import SqlSession
+    from drkit.sources.postgres.dump_format import Toc, TocEntry
+    from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
+
+
+NOT_VALID = "(added as NOT VALID)"
+_END_MARKER = b"\\."
+_BATCH_BYTES = 16 * 1024**2
+_ROW_OVERHEAD_BYTES = 40
+_PARTS = 128
+"""The number of parts into which a refused batch is split."""
+_MAX_REFUSALS = 20_000
+"""Limits the time that one table can take. After this many refused COPY statements, batches are no longer split."""
+
+# Parents come first, because an inherited constraint cannot be dropped.
+_TABLE_AND_PARENTS = """
+with recursive family (oid, depth) as (
+    select to_regclass({table})::oid, 0
+    union select inhparent, depth + 1 from pg_inherits join family on inhrelid = family.oid
+), members as (select oid, max(depth) as depth from family group by oid)"""
+_CHECK_CONSTRAINTS = """
+select format('check constraint %I of %s', conname, name), format('ALTER %s DROP CONSTRAINT %I', name, conname),
+       format('ALTER %s ADD CONSTRAINT %I %s;', name, conname, pg_get_constraintdef(c.oid)),
+       format('COMMENT ON CONSTRAINT %I ON %s IS %L', conname, regexp_replace(name, '^TABLE ', ''),
+              obj_description(c.oid, 'pg_constraint'))
+  from pg_constraint c left join members m on m.oid = conrelid,
+       lateral (select case contypid when 0 then 'TABLE ' || conrelid::regclass::text
+                                     else 'DOMAIN ' || contypid::regtype::text end) as parent (name)
+ where contype = 'c' and conislocal and (m.oid is not null or contypid <> 0 and (
+           strpos({reason}, '"' || conname || '"') > 0
+           or contypid in (select atttypid from pg_attribute join members on attrelid = members.oid)))
+ order by depth desc"""
+_NOT_NULL_CONSTRAINTS = """
+select format('NOT NULL of %s.%I', attrelid::regclass, attname), command || ' DROP NOT NULL',
+       command || ' SET NOT NULL;', ''
+  from pg_attribute join members on attrelid = members.oid join pg_class c on c.oid = attrelid,
+       format('ALTER TABLE %s ALTER %I', attrelid::regclass, attname) as command
+ where attnotnull and attgenerated = '' and (depth = 0 or relkind = 'p')
+   and starts_with({reason}, 'null value in column "' || attname || '"')
+union all
+select format('NOT NULL of domain %s', oid::regtype), command || ' DROP NOT NULL', command || ' SET NOT NULL;', ''
+  from pg_type, format('ALTER DOMAIN %s', oid::regtype) as command
+ where typnotnull and strpos(replace({reason}, '"', ''), typname || ' does not allow null values') > 0"""
+_GENERATED_COLUMNS = """
+select format('values of generated column %s.%I', attrelid::regclass, attname),
+       format('ALTER TABLE %s ALTER %I DROP EXPRESSION, ALTER %2$I DROP NOT NULL', attrelid::regclass, attname),
+       format('ALTER TABLE %s DROP %I, ADD %2$I %s GENERATED ALWAYS AS (%s) STORED%s;', attrelid::regclass, attname,
+              format_type(atttypid, atttypmod), pg_get_expr(adbin, adrelid), case when attnotnull then ' NOT NULL' end),
+       ''
+  from pg_attribute join members on attrelid = members.oid join pg_attrdef on (adrelid, adnum) = (attrelid, attnum)
+ where attgenerated = 's' and attinhcount = 0"""
+_ADD_CONSTRAINT = re.compile(r'(ALTER (?:"[^"]*"|[^"])+?)\s+ADD CONSTRAINT ((?:"[^"]*")+|\S+)')
+
+
+@dataclass(frozen=True, kw_only=True)
+class RowObstacle:
+    """A constraint or generated column that was removed for a load, with the statements that restore it."""
+
+    name: str
+    add: str
+    comment: str
+    generation_error: str
+    """The error that a generated column's expression raised; empty for a constraint."""
+
+
+def remove_obstacles(
+    session: SqlSession, table: Sequence[str], error: RestoreError, *, last_resort: bool
+) -> list[RowObstacle]:
+    """Drop the check or NOT NULL constraints of a table and of its domains, and return them in that order.
+
+    Args:
+        table: its schema and name.
+        error: the error with which its rows were refused.
+        last_resort: turn its generated columns into empty ordinary columns instead.
+    """
+    reason = error.server_message
+    is_about_null = reason.startswith("null value in column") or reason.endswith("does not allow null values")
+    constraints = _NOT_NULL_CONSTRAINTS if is_about_null else _CHECK_CONSTRAINTS
+    query = (_TABLE_AND_PARENTS + (_GENERATED_COLUMNS if last_resort else constraints)).format(
+        table=quote_literal(".".join(map(quote_identifier, table))), reason=quote_literal(reason)
+    )
+    return [
+        RowObstacle(name=name, add=add, comment=comment, generation_error=error.reason if last_resort else "")
+        for name, drop, add, comment in session.execute(query).fetchall()
+        if not try_statement(session, drop)
+    ]
+
+
+def restore_obstacle(session: SqlSession, obstacle: RowObstacle, set_settings: str) -> tuple[str, str] | None:
+    """Restore a removed definition. If that fails, return the reason and the statement to repeat."""
+    if obstacle.generation_error:
+        return obstacle.generation_error, obstacle.add
+    session.execute("begin")
+    session.execute(set_settings)
+    reason = try_statement(session, obstacle.add)
+    session.execute("rollback" if reason else "commit")
+    validation = reason and add_not_valid(session, obstacle.add)
+    if obstacle.comment:
+        try_statement(session, obstacle.comment)
+    if validation:
+        return f"{reason} {NOT_VALID}", validation
+    return (reason, obstacle.add) if reason else None
+
+
+def allow_nulls_statement(table: str, columns: Sequence[str]) -> str:
+    """Return a statement that drops NOT NULL constraints which a table inherits. Version 18 refuses that."""
+    drops = ", ".join(f"alter {quote_identifier(column)} drop not null" for column in columns)
+    body = f"begin alter table only {table} {drops}; exception when invalid_table_definition then null; end"
+    return f"do {quote_literal(body)};\n"
+
+
+def add_not_valid(session: SqlSession, statement: str) -> str:
+    """Add a constraint for new rows only. Return the statement that validates it, or nothing if it is refused."""
+    match = _ADD_CONSTRAINT.match(statement)
+    if match is None or try_statement(session, f"{statement.removesuffix(';')} NOT VALID"):
+        return ""
+    return f"{match[1]} VALIDATE CONSTRAINT {match[2]};"
+
+
+def load_accepted_rows(dump: StoredDump, program: PgRestore, entry: TocEntry) -> list[range]:
+    """Load the rows of a table that PostgreSQL accepts, and return the positions of the others, counted from 1."""
+    lost: list[range] = []
+    first, refusals = 1, 0
+    for rows in _batches(dump.table_data(entry)):
+        refused = [range(len(rows))]
+        while True:
+            parts = [part for span in refused for part in _split(span)]
+            copies = [b"".join(rows[part.start : part.stop]) for part in parts]
+            refused = [parts[index] for index in _refused_copies(dump.toc, program, entry, copies)]
+            refusals += len(refused)
+            if all(len(span) == 1 for span in refused) or refusals + _split_count(refused) > _MAX_REFUSALS:
+                break
+        lost += [range(first + span.start, first + span.stop) for span in refused]
+        first += len(rows)
+    return lost
+
+
+def _split(span: range) -> list[range]:
+    size = -(-len(span) // _PARTS)
+    return [span[offset : offset + size] for offset in range(0, len(span), size)]
+
+
+def _split_count(spans: Iterable[range]) -> int:
+    return sum(min(len(span), _PARTS) for span in spans)
+
+
+def _batches(blocks: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield the rows of COPY data, each with its newline."""
+    rows: list[bytes] = []
+    partial, size, ended = bytearray(), 0, False
+    for block in blocks:  # read to the end, where the dump's checksum is compared
+        partial += block
+        if ended or b"\n" not in block:
+            continue
+        *lines, rest = bytes(partial).split(b"\n")
+        if ended := _END_MARKER in lines:
+            lines = lines[: lines.index(_END_MARKER)]
+        rows += [line + b"\n" for line in lines]
+        partial, size = bytearray(rest), size + len(partial) + _ROW_OVERHEAD_BYTES * len(lines)
+        if size >= _BATCH_BYTES and rows:
+            yield rows
+            rows, size = [], 0
+    if rows:
+        yield rows
+
+
+def _refused_copies(toc: Toc, program: PgRestore, entry: TocEntry, copies: Sequence[bytes]) -> list[int]:
+    """Run the entry's COPY once for each piece of data, and return the indexes of the refused ones."""
+    archive = dump_format.copy_archive(toc, entry, copies)
+
+    def read() -> Generator[bytes]:
+        yield archive
+
+    with closing(pg_restore.StoredDump(read, len(archive))) as dump:
+        status, stderr = dump.run(program, dump.toc.entries)
+    pg_restore.require_completed(status, stderr)
+    refused = {error.entry_id for error in pg_restore.parse_errors(stderr)}
+    return [index for index, copy in enumerate(dump.toc.entries) if copy.id in refused]

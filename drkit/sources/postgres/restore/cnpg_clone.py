@@ -1,0 +1,243 @@
+"""Recreating a CloudNativePG cluster as an exact copy of a recovered server.
+
+The scratch server has no network, so its files go to a donor: a temporary pod with the cluster's own image, in the
+cluster's namespace. ``bootstrap.pg_basebackup`` then clones the donor. If the donor cannot use the files, the cluster
+is created empty, and the same data is loaded from dumps, which rebuilds all indexes.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import shlex
+from contextlib import closing, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from drkit.cluster.cnpg import CONTAINER
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.common import process
+from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.restore.plan import cluster_plan
+from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.restore import cnpg_recreate, database_plan
+from drkit.steps.step_graph import RolesDetails
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from drkit.cluster.cnpg import PostgresCluster
+    from drkit.cluster.kube.api import KubeClient, Object
+    from drkit.restore.context import RestoreContext
+    from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
+    from drkit.steps.executor import StepAction, StepCall
+
+
+_EXTERNAL_CLUSTER = "drkit-recovered"
+_START_SECONDS = 600.0
+_MIN_CLONE_BYTES_PER_SECOND = 5 * 1024**2
+_BLOCK_BYTES = 256 * 1024
+_DEFAULT_UID_AND_GID = 26
+_DONOR_SCRIPT = """until [ -e /controller/complete ]; do sleep 0.5; done
+cd /controller && mkdir -p run && chmod 700 data && touch data/postgresql.auto.conf || exit
+printf '%s\\n' 'local all all trust' 'hostssl replication,postgres streaming_replica all cert' >hba
+postgres -D /controller/data -k /controller/run -h '*' --config_file=/dev/null --ident_file=/dev/null \\
+  --hba_file=/controller/hba --autovacuum=off --max_logical_replication_workers=0 --max_prepared_transactions=200 \\
+  --ssl=on --ssl_cert_file=/tls/tls.crt --ssl_key_file=/tls/tls.key --ssl_ca_file=/tls/ca.crt
+exit $?
+"""
+"""The shell stays PID 1. PostgreSQL would take each killed orphan of a ``pods/exec`` for a crashed backend."""
+_UPLOAD_SCRIPT = """[ "$(uname -m)" = {architecture} ] || {{ echo "the node has another architecture" >&2; exit 1; }}
+cd /controller && mkdir data && head -c {size} | tar -xiC data && touch complete || exit
+for second in $(seq 300); do pg_isready -qh /controller/run && exit; sleep 1; done; exit 1"""
+_CHANGED_COLLATIONS = """
+select datcollate::text from pg_database where datcollversion <> pg_database_collation_actual_version(oid)
+union select collname::text from pg_collation where collversion <> pg_collation_actual_version(oid)
+  and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass)"""
+
+
+def create_or_clone(
+    api: KubeClient,
+    context: RestoreContext,
+    call: StepCall,
+    cluster: PostgresCluster,
+    replacement: ReplacementCluster | None = None,
+) -> dict[str, Any]:
+    """Create the Cluster as ``create_cluster`` does, but from recovered files if there are any."""
+    roles = context.plan.details_of(f"{cluster_plan.POD_PREFIX}{database_plan.ROLES}", RolesDetails)
+    entry = next((context.sources[step.source] for step in roles if step.cluster == str(cluster)), None)
+    if entry is None or (physical := entry.details.get("physical")) is None:
+        return {"primary": cnpg_recreate.create_cluster(api, cluster, call.restore, replacement).pod}
+    path = CLUSTERS.object_path(cluster.namespace, cluster.name)
+    replacement = replacement or cnpg_recreate.read_replacement(api, cluster, call.restore)
+    existing = get_if_exists(api, path)
+    if replacement is not None and not (existing and cnpg_recreate.is_created_by(existing, call.restore)):
+        try:
+            _start_donor(api, cluster, replacement.cluster["spec"], physical)
+            replacement = cloning_replacement(cluster, replacement)
+        except (SourceFailed, StatementFailed) as error:
+            _remove_donor(api, cluster)
+            call.warn(f"{cluster} is loaded from dumps of the recovered server instead of being cloned: {error}")
+    seconds = (
+        cnpg_recreate.PRIMARY_TIMEOUT_SECONDS + Path(physical["file"]).stat().st_size / _MIN_CLONE_BYTES_PER_SECOND
+    )
+    try:
+        primary = cnpg_recreate.create_cluster(api, cluster, call.restore, replacement, seconds=seconds)
+    except KubeRefused:
+        if get_if_exists(api, path) is None:  # the restore may continue without this Cluster
+            _remove_donor(api, cluster)
+        raise
+    _remove_donor(api, cluster)
+    source = fields.text(api.get(path), "spec", "bootstrap", "pg_basebackup", "source")
+    if source == _EXTERNAL_CLUSTER:
+        call.note(f"{cluster} is an exact copy of the recovered server")
+    return {"primary": primary.pod, "cloned": str(cluster) if source == _EXTERNAL_CLUSTER else ""}
+
+
+def unless_cloned(action: StepAction) -> StepAction:
+    """Return an action that does nothing for the databases and roles of a cloned cluster."""
+
+    def run(call: StepCall) -> Mapping[str, Any] | None:
+        cluster = getattr(call.step.details, "cluster", "")
+        return None if any(result.get("cloned") == cluster for result in call.results.values()) else action.run(call)
+
+    return replace(action, run=run)
+
+
+def cloning_replacement(cluster: PostgresCluster, replacement: ReplacementCluster) -> ReplacementCluster:
+    """Return the replacement with ``bootstrap.pg_basebackup`` instead of ``initdb``."""
+    spec = replacement.cluster["spec"]
+    secret_names = _certificate_secrets(cluster, spec)
+    application = {key: spec["bootstrap"]["initdb"][key] for key in ("database", "owner", "secret")}
+    login = {"host": _donor_name(cluster), "user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca"}
+    external = {
+        "name": _EXTERNAL_CLUSTER,
+        "connectionParameters": login,
+        "sslKey": {"name": secret_names["replicationTLSSecret"], "key": "tls.key"},
+        "sslCert": {"name": secret_names["replicationTLSSecret"], "key": "tls.crt"},
+        "sslRootCert": {"name": secret_names["serverCASecret"], "key": "ca.crt"},
+    }
+    spec = {
+        **spec,
+        "bootstrap": {"pg_basebackup": {"source": _EXTERNAL_CLUSTER, **application}},
+        "externalClusters": [external],
+    }
+    return replace(replacement, cluster={**replacement.cluster, "spec": spec})
+
+
+def _donor_name(cluster: PostgresCluster) -> str:
+    return f"{cluster.name}-recovered"
+
+
+def _certificate_secrets(cluster: PostgresCluster, spec: Object) -> dict[str, str]:
+    suffixes = {"serverTLS": "server", "serverCA": "ca", "clientCA": "ca", "replicationTLS": "replication"}
+    return {
+        f"{key}Secret": fields.text(spec, "certificates", f"{key}Secret") or f"{cluster.name}-{suffix}"
+        for key, suffix in suffixes.items()
+    }
+
+
+def _donor_paths(cluster: PostgresCluster) -> list[str]:
+    groups = {"pods": "api/v1", "services": "api/v1", "networkpolicies": "apis/networking.k8s.io/v1"}
+    return [f"/{group}/namespaces/{cluster.namespace}/{kind}/{_donor_name(cluster)}" for kind, group in groups.items()]
+
+
+def _donor_objects(cluster: PostgresCluster, spec: Object, image: str) -> list[Object]:
+    labels, secret_names = {"drkit.dev/recovered": cluster.name}, _certificate_secrets(cluster, spec)
+    user, group = spec.get("postgresUID", _DEFAULT_UID_AND_GID), spec.get("postgresGID", _DEFAULT_UID_AND_GID)
+    keys = [(secret_names["serverTLSSecret"], ("tls.crt", "tls.key")), (secret_names["clientCASecret"], ("ca.crt",))]
+    files = [{"secret": {"name": name, "items": [{"key": key, "path": key} for key in items]}} for name, items in keys]
+    container = {
+        "name": CONTAINER,
+        "image": spec.get("imageName") or image,
+        "imagePullPolicy": spec.get("imagePullPolicy", "IfNotPresent"),
+        "command": ["sh", "-c", _DONOR_SCRIPT],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+        "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in ("controller", "tls")],
+    }
+    identity = {"runAsUser": user, "runAsGroup": group, "fsGroup": group, "runAsNonRoot": True}
+    pod = {
+        "automountServiceAccountToken": False,
+        "imagePullSecrets": fields.items(spec, "imagePullSecrets"),
+        "nodeSelector": fields.mapping(spec, "affinity", "nodeSelector"),
+        "tolerations": fields.items(spec, "affinity", "tolerations"),
+        "securityContext": {**identity, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [container],
+        "volumes": [
+            {"name": "controller", "emptyDir": {}},
+            {"name": "tls", "projected": {"defaultMode": 0o640, "sources": files}},
+        ],
+    }
+    policy = {"podSelector": {"matchLabels": labels}, "policyTypes": ["Ingress", "Egress"], "ingress": [{}]}
+    specs = [
+        ("v1", "Pod", pod),
+        ("v1", "Service", {"selector": labels, "ports": [{"port": 5432}]}),
+        ("networking.k8s.io/v1", "NetworkPolicy", policy),
+    ]
+    metadata = {"name": _donor_name(cluster), "namespace": cluster.namespace, "labels": labels}
+    return [{"apiVersion": version, "kind": kind, "metadata": metadata, "spec": body} for version, kind, body in specs]
+
+
+def _remove_donor(api: KubeClient, cluster: PostgresCluster) -> None:
+    for path in _donor_paths(cluster):
+        if fields.text(get_if_exists(api, path), "metadata", "labels", "drkit.dev/recovered"):
+            api.delete(path, grace=0)
+
+
+def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physical: Mapping[str, str]) -> None:
+    """Start the donor pod, or raise ``SourceFailed`` if a clone would be wrong or would hang."""
+    _remove_donor(api, cluster)
+    paths, name = _donor_paths(cluster), _donor_name(cluster)
+    policies = list_if_served(api, paths[-1].rpartition("/")[0])
+    if any("Egress" in fields.items(policy, "spec", "policyTypes") for policy in policies):
+        raise SourceFailed("a network policy restricts outgoing connections in its namespace")
+    for secret in set(_certificate_secrets(cluster, spec).values()):
+        _require_valid_certificate(api.get(SECRETS.object_path(cluster.namespace, secret)))
+    # The policy comes before the pod.
+    for path, manifest in zip(paths[::-1], _donor_objects(cluster, spec, physical["image"])[::-1], strict=True):
+        api.create(path.rpartition("/")[0], manifest)
+
+    def is_running() -> bool:
+        return fields.text(api.get(paths[0]), "status", "phase") == "Running"
+
+    if not process.poll(is_running, until=bool, seconds=_START_SECONDS, interval=1.0):
+        raise SourceFailed(f"the pod {name} did not start")
+    _upload_files(api, cluster, physical)
+    _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))
+
+
+def _upload_files(api: KubeClient, cluster: PostgresCluster, physical: Mapping[str, str]) -> None:
+    file = Path(physical["file"])
+    script = _UPLOAD_SCRIPT.format(architecture=shlex.quote(physical["architecture"]), size=file.stat().st_size)
+    with api.execute(cluster.namespace, _donor_name(cluster), CONTAINER, ["sh", "-c", script], stdin=True) as remote:
+        with file.open("rb") as content:
+            while block := content.read(_BLOCK_BYTES):
+                remote.write(block)
+        while os.read(remote.fileno(), _BLOCK_BYTES):
+            pass
+        remote.finish()
+
+
+def _require_same_collations(server: PodDatabase) -> None:
+    with closing(server.connect()) as session:
+        databases = [database for database, is_open in session.execute(LIST_DATABASES) if is_open]
+    for database in databases:
+        with closing(server.with_database(database).connect()) as session:
+            if changed := session.execute(_CHANGED_COLLATIONS).fetchone():
+                raise SourceFailed(f"the image has another version of the collation {changed[0]}")
+
+
+def _require_valid_certificate(secret: Object) -> None:
+    from cryptography import x509  # noqa: PLC0415 - slow import
+
+    text = fields.text(secret, "data", "tls.crt") or fields.text(secret, "data", "ca.crt")
+    with suppress(ValueError):
+        if x509.load_pem_x509_certificate(base64.b64decode(text)).not_valid_after_utc > datetime.now(UTC):
+            return
+    raise SourceFailed(f"the certificate in the Secret {secret['metadata']['name']} is invalid or has expired")

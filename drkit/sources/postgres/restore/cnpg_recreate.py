@@ -1,0 +1,333 @@
+"""Recreating a CloudNativePG cluster whose volumes are lost.
+
+``remove_old_cluster`` needs only an API server. After a datastore restore it runs before the scheduler, the controllers
+and the operator start. ``create_cluster`` runs once the operator is up. Both are idempotent: the new manifest is
+recorded in a ConfigMap in between.
+
+A Cluster owns its Secrets, including the application's password, so deleting it would garbage-collect them
+(https://kubernetes.io/docs/concepts/architecture/garbage-collection/). They are orphaned first and annotated with their
+former owner, so that ``drkit.sources.objects.restore.owners`` can attach them to the new Cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from drkit.cluster import cnpg
+from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Operation, get_if_exists, list_items, perform_operation
+from drkit.common import process
+from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
+from drkit.sources.objects.restore.owners import FORMER_OWNERS
+from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from drkit.cluster.cnpg import PostgresInstance
+    from drkit.cluster.kube.api import KubeApi, Object, Resource
+    from drkit.common.source_details import SourceDetails
+    from drkit.sources.volumes.volume_claims import Claim
+
+
+PRIMARY_TIMEOUT_SECONDS = 900.0
+"""Includes the time to pull the PostgreSQL image."""
+_POLL_SECONDS = 1.0
+_POD_ROLE_LABEL = "cnpg.io/podRole"
+_GENERATED_SECRET_SUFFIXES = ("-app", "-superuser", "-ca", "-server", "-replication", "-pooler")
+
+
+def remove_old_cluster(
+    api: KubeApi, cluster: PostgresCluster, databases: Mapping[str, SourceDetails], restore_id: str
+) -> tuple[str, ...]:
+    """Delete a Cluster and its volumes, keep its Secrets, and record the manifest of its replacement.
+
+    Args:
+        databases: the descriptor details of the cluster's backed-up databases, by name.
+
+    Returns:
+        Warnings about how the replacement differs from the original.
+
+    Raises:
+        RestoreFailed: neither the Cluster nor a record of it exists.
+        KubeUnreachable: the API server does not respond.
+        KubeRefused: the API server rejects a request.
+    """
+    path = CLUSTERS.object_path(cluster.namespace, cluster.name)
+    existing, record = get_if_exists(api, path), get_if_exists(api, record_path(cluster))
+    replacement = recorded_replacement(record, restore_id)
+    if existing is not None and is_created_by(existing, restore_id):
+        return replacement.warnings if replacement is not None else ()
+    secrets = _list_in_namespace(api, SECRETS, cluster)
+    if replacement is None:
+        if existing is None:
+            raise RestoreFailed(f"CloudNativePG cluster {cluster} not found, and its manifest was not recorded")
+        replacement = build_replacement(existing, secrets, databases, restore_id)
+    dependents = find_dependents(
+        cluster,
+        existing,
+        secrets,
+        _list_in_namespace(api, PODS, cluster),
+        _list_in_namespace(api, CLAIMS, cluster),
+        list_items(api, VOLUMES.path),
+        recorded_volumes(record, restore_id),
+    )
+    for operation in plan_removal(cluster, existing, dependents, replacement, restore_id):
+        perform_operation(api, operation)
+    return replacement.warnings
+
+
+def create_cluster(
+    api: KubeApi,
+    cluster: PostgresCluster,
+    restore_id: str,
+    replacement: ReplacementCluster | None = None,
+    *,
+    seconds: float = PRIMARY_TIMEOUT_SECONDS,
+    pause: Callable[[float], None] = process.pause,
+) -> PostgresInstance:
+    """Create the replacement Cluster and wait up to ``seconds`` for a ready primary.
+
+    Args:
+        replacement: the manifest to apply. Defaults to the one that ``remove_old_cluster`` recorded.
+
+    Raises:
+        RestoreFailed: there is no manifest, another Cluster has the name, or no primary is ready in time.
+    """
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            reason = _try_apply(api, cluster, restore_id, replacement)
+            if not reason:
+                primary = cnpg.current_primary(api, cluster)
+                if not isinstance(primary, str):
+                    api.delete(record_path(cluster))
+                    return primary
+                reason = primary
+        except KubeUnreachable as error:  # the API server may still be starting
+            reason = error.message
+        if time.monotonic() > deadline:
+            raise RestoreFailed(
+                f"{cluster}: {reason}, after {seconds:.0f} s of waiting",
+                f"inspect it: kubectl describe clusters.postgresql.cnpg.io -n {cluster.namespace} {cluster.name}",
+            )
+        pause(_POLL_SECONDS)
+
+
+def _try_apply(api: KubeApi, cluster: PostgresCluster, restore_id: str, replacement: ReplacementCluster | None) -> str:
+    """Create the Cluster unless it exists. Return the reason of a transient failure, or an empty string."""
+    path = CLUSTERS.object_path(cluster.namespace, cluster.name)
+    existing = get_if_exists(api, path)
+    if existing is not None and is_created_by(existing, restore_id):
+        return ""
+    if existing is not None:
+        if existing["metadata"].get("deletionTimestamp"):
+            return "the old Cluster is still being deleted"
+        raise RestoreFailed(f"Cluster {cluster} exists and was not created by this restore", "delete or rename it")
+    replacement = replacement or read_replacement(api, cluster, restore_id)
+    if replacement is None:
+        raise RestoreFailed(f"no manifest was recorded for Cluster {cluster}", "start again without --resume")
+    try:
+        api.apply(path, replacement.cluster, dry_run=False)
+    except KubeRefused as error:
+        # Expected while the operator starts: 404 until its CRD is installed, 5xx until its webhooks respond.
+        if error.status < HTTPStatus.INTERNAL_SERVER_ERROR and error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return error.message
+    return ""
+
+
+def _list_in_namespace(api: KubeApi, kind: Resource, cluster: PostgresCluster) -> Sequence[Object]:
+    return list_items(api, f"/api/v1/namespaces/{quote(cluster.namespace, safe='')}/{kind.plural}")
+
+
+@dataclass(frozen=True)
+class ClusterDependents:
+    """The objects that belong to a CloudNativePG Cluster."""
+
+    secrets: Sequence[Object]
+    pods: Sequence[Object]
+    claims: Sequence[Object]
+    volumes: Sequence[Object]
+
+
+def record_path(cluster: PostgresCluster) -> str:
+    """Return the API path of the ConfigMap that records a Cluster's replacement."""
+    return CONFIG_MAPS.object_path(cluster.namespace, f"drkit-recreated-{cluster.name}")
+
+
+def build_record(
+    cluster: PostgresCluster, replacement: ReplacementCluster, restore_id: str, volumes: Iterable[str] = ()
+) -> Object:
+    """Return the ConfigMap that records a Cluster's replacement and the volumes to delete.
+
+    The volumes could not be identified once their claims are deleted.
+    """
+    return {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {
+            "name": f"drkit-recreated-{cluster.name}",
+            "namespace": cluster.namespace,
+            "annotations": {RESTORE_ID_ANNOTATION: restore_id},
+        },
+        "data": {
+            "cluster": json.dumps(replacement.cluster),
+            "database": replacement.database,
+            "owner": replacement.owner,
+            "warnings": json.dumps(replacement.warnings),
+            "volumes": json.dumps(sorted(volumes)),
+        },
+    }
+
+
+def read_replacement(api: KubeApi, cluster: PostgresCluster, restore_id: str) -> ReplacementCluster | None:
+    """Return the replacement that ``remove_old_cluster`` recorded during this restore, if any."""
+    return recorded_replacement(get_if_exists(api, record_path(cluster)), restore_id)
+
+
+def recorded_replacement(record: Object | None, restore_id: str) -> ReplacementCluster | None:
+    """Return the replacement in a record, or None unless this restore wrote the record."""
+    if record is None or not is_created_by(record, restore_id):
+        return None
+    data = record["data"]
+    return ReplacementCluster(
+        json.loads(data["cluster"]), data["database"], data["owner"], tuple(json.loads(data["warnings"]))
+    )
+
+
+def recorded_volumes(record: Object | None, restore_id: str) -> frozenset[str]:
+    """Return the names of the volumes that this restore recorded for deletion."""
+    if record is None or not is_created_by(record, restore_id):
+        return frozenset()
+    return frozenset(json.loads(record["data"]["volumes"]))
+
+
+def is_created_by(obj: Object, restore_id: str) -> bool:
+    """Return whether the given restore created the object."""
+    return fields.text(obj, "metadata", "annotations", RESTORE_ID_ANNOTATION) == restore_id
+
+
+def find_dependents(
+    cluster: PostgresCluster,
+    existing: Object | None,
+    secrets: Iterable[Object],
+    pods: Iterable[Object],
+    claims: Iterable[Object],
+    volumes: Iterable[Object],
+    volume_names: frozenset[str] = frozenset(),
+) -> ClusterDependents:
+    """Select the objects that belong to a cluster.
+
+    Args:
+        existing: the Cluster object, or None if it is already deleted.
+        secrets: all Secrets of the cluster's namespace; likewise ``pods`` and ``claims``.
+        volumes: all PersistentVolumes.
+        volume_names: volumes that belong to the cluster even if their claims are already deleted.
+    """
+    names = {f"{cluster.name}{suffix}" for suffix in _GENERATED_SECRET_SUFFIXES}
+    names.update(_find_secret_names(fields.at(existing, "spec")))
+    own_claims = [claim for claim in claims if _has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster)]
+    keys = {(cluster.namespace, claim["metadata"]["name"]) for claim in own_claims}
+    return ClusterDependents(
+        [secret for secret in secrets if secret["metadata"]["name"] in names or _is_owned_by(secret, cluster)],
+        [pod for pod in pods if _is_instance(pod, cluster) or _is_owned_by(pod, cluster)],
+        own_claims,
+        [volume for volume in volumes if _claim_ref(volume) in keys or volume["metadata"]["name"] in volume_names],
+    )
+
+
+def find_cluster_claims(cluster: PostgresCluster, all_claims: Iterable[Object]) -> set[Claim]:
+    """Return the namespace and name of each claim that belongs to the cluster."""
+    return {
+        (cluster.namespace, claim["metadata"]["name"])
+        for claim in all_claims
+        if claim["metadata"].get("namespace") == cluster.namespace
+        and (_has_cluster_label(claim, cluster) or _is_owned_by(claim, cluster))
+    }
+
+
+def _has_cluster_label(obj: Object, cluster: PostgresCluster) -> bool:
+    return fields.labels(obj).get(CLUSTER_LABEL) == cluster.name
+
+
+def _is_instance(pod: Object, cluster: PostgresCluster) -> bool:
+    return _has_cluster_label(pod, cluster) and fields.labels(pod).get(_POD_ROLE_LABEL) != "pooler"
+
+
+def _is_owner(reference: Mapping[str, Any], cluster: PostgresCluster) -> bool:
+    # Compare names, because the Cluster with this uid may be deleted. An owner is always in the same namespace.
+    group = str(reference.get("apiVersion", "")).partition("/")[0]
+    return (group, reference.get("kind"), reference.get("name")) == (CLUSTERS.group, CLUSTERS.kind, cluster.name)
+
+
+def _is_owned_by(obj: Object, cluster: PostgresCluster) -> bool:
+    return any(_is_owner(reference, cluster) for reference in obj["metadata"].get("ownerReferences") or [])
+
+
+def _find_secret_names(value: Any) -> Iterator[str]:
+    """Yield possible Secret names: ``…Secret: x``, ``…secret: {name: x}``, ``…: {name: x, key: y}``."""
+    if isinstance(value, list):
+        for item in value:
+            yield from _find_secret_names(item)
+    if not isinstance(value, dict):
+        return
+    for key, item in value.items():
+        if str(key).lower().endswith("secret"):
+            yield from (str(name) for name in (item, item.get("name") if isinstance(item, dict) else None) if name)
+        if isinstance(item, dict) and {"name", "key"} <= item.keys():
+            yield str(item["name"])
+        yield from _find_secret_names(item)
+
+
+def _claim_ref(volume: Object) -> Claim:
+    reference = fields.mapping(volume, "spec", "claimRef")
+    return str(reference.get("namespace", "")), str(reference.get("name", ""))
+
+
+def plan_removal(
+    cluster: PostgresCluster,
+    existing: Object | None,
+    dependents: ClusterDependents,
+    replacement: ReplacementCluster,
+    restore_id: str,
+) -> list[Operation]:
+    """Return the requests that remove a cluster, ordered so that an interruption loses nothing needed later."""
+    volumes = [volume["metadata"]["name"] for volume in dependents.volumes]
+    record = build_record(cluster, replacement, restore_id, volumes)
+    return [
+        *_orphan_secrets(cluster, dependents.secrets),
+        Operation("apply", record_path(cluster), f"ConfigMap for {cluster}", record),
+        *([] if existing is None else _force_delete(CLUSTERS, existing)),
+        *(operation for pod in dependents.pods for operation in _force_delete(PODS, pod)),
+        *(operation for volume in dependents.volumes for operation in _force_delete(VOLUMES, volume)),
+        *(operation for claim in dependents.claims for operation in _force_delete(CLAIMS, claim)),
+    ]
+
+
+def _orphan_secrets(cluster: PostgresCluster, secrets: Iterable[Object]) -> Iterator[Operation]:
+    for secret in secrets:
+        owners = secret["metadata"].get("ownerReferences") or []
+        others = [owner for owner in owners if not _is_owner(owner, cluster)]
+        if others != owners:
+            former = json.dumps([owner for owner in owners if owner not in others])
+            patch = {"metadata": {"ownerReferences": others or None, "annotations": {FORMER_OWNERS: former}}}
+            path = SECRETS.object_path(fields.namespace(secret), fields.name(secret))
+            yield Operation("patch", path, f"Secret {fields.qualified_name(secret)}", patch)
+
+
+def _force_delete(kind: Resource, obj: Object) -> Iterator[Operation]:
+    path = kind.object_path(fields.namespace(obj), fields.name(obj))
+    description = f"{kind.kind} {fields.qualified_name(obj)}"
+    uid = str(obj["metadata"].get("uid", ""))
+    yield Operation("delete", path, description, uid=uid)
+    if obj["metadata"].get("finalizers"):
+        # Finalizers would wait for controllers that are not running, or for a node that no longer exists.
+        yield Operation("patch", path, description, {"metadata": {"finalizers": None}}, uid)

@@ -1,0 +1,202 @@
+"""The manifest of the CloudNativePG Cluster that replaces one whose volumes are lost.
+
+The operator rejects a Cluster whose status lists instances without volumes, and a recovery bootstrap may refer to
+backups that no longer exist. The replacement therefore has no status, starts empty (``bootstrap.initdb``), reuses the
+existing Secrets, and is loaded from the dumps. See https://cloudnative-pg.io/documentation/1.25/bootstrap/.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from drkit.cluster.cnpg import volume_bytes
+from drkit.cluster.kube import fields
+from drkit.sources.objects.restorable import strip_generated_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from drkit.cluster.kube.api import Object
+    from drkit.common.source_details import SourceDetails
+
+
+RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
+APPLIED_AFTER_LOAD: Final = frozenset(
+    ("postgresql.cnpg.io", kind) for kind in ("Database", "Publication", "Subscription", "ScheduledBackup")
+)
+"""The group and kind of objects on which the operator acts as soon as the new, empty Cluster runs."""
+_BARMAN_PLUGIN: Final = "barman-cloud.cloudnative-pg.io"
+_BLOCKING_ANNOTATIONS: Final = {
+    "cnpg.io/hibernation": "hibernation is turned off",
+    "cnpg.io/fencedInstances": "instances are no longer fenced",
+    "cnpg.io/reconciliationLoop": "reconciliation is enabled again",
+}
+"""Annotations that keep instances from running, and the warning given when each is removed."""
+_PRESERVED_INITDB_KEYS: Final = frozenset(
+    {
+        *("encoding", "locale", "localeCollate", "localeCType", "localeProvider", "icuLocale", "icuRules"),
+        *("builtinLocale", "walSegmentSize", "dataChecksums", "options"),
+    }
+)
+"""The ``initdb`` options that shape the data directory. The effects of all others are in the dumps."""
+_BOOTSTRAP_METHODS: Final = ("initdb", "recovery", "pg_basebackup")
+_RESTORE_SUFFIX: Final = re.compile(r"-drkit-[0-9a-z-]+$")
+_MAJOR_IN_TAG: Final = re.compile(r":(\d{1,3})(?:[.-][^/]*)?$")
+
+
+@dataclass(frozen=True)
+class ReplacementCluster:
+    """The manifest of a replacement Cluster.
+
+    Attributes:
+        database: the empty database that the operator creates.
+        owner: the owner of that database, whose password is in the application Secret.
+        warnings: how the replacement differs from the original.
+    """
+
+    cluster: Object
+    database: str
+    owner: str
+    warnings: tuple[str, ...]
+
+
+def build_replacement(
+    original: Object, secrets: Iterable[Object], databases: Mapping[str, SourceDetails], restore_id: str
+) -> ReplacementCluster:
+    """Derive the replacement from the original Cluster.
+
+    Args:
+        original: the Cluster from the backed-up manifests or from a restored datastore.
+        secrets: the Secrets of the Cluster's namespace.
+        databases: the descriptor details of the Cluster's backed-up databases, by name.
+        restore_id: becomes part of the ``serverName`` under which the Cluster archives its own backups.
+    """
+    manifest = {
+        key: value
+        for key, value in strip_generated_fields(original).items()
+        if key in {"apiVersion", "kind", "metadata", "spec"}
+    }
+    name = str(original["metadata"]["name"])
+    spec = dict(fields.mapping(manifest, "spec"))
+    metadata, warnings = _clean_metadata(fields.mapping(manifest, "metadata"), restore_id)
+    method, options = _find_bootstrap(spec)
+    secret = str(fields.at(options, "secret", "name") or f"{name}-app")
+    login = _read_login(secret, secrets)
+    database = str(options.get("database") or login.get("dbname") or "app")
+    owner = str(options.get("owner") or login.get("username") or database)
+    initdb = {key: value for key, value in options.items() if method == "initdb" and key in _PRESERVED_INITDB_KEYS}
+    initdb |= _locale_options(databases.get(database, {}))
+    spec["bootstrap"] = {"initdb": {**initdb, "database": database, "owner": owner, "secret": {"name": secret}}}
+    warnings += _drop_data_sources(method, options, spec)
+    warnings += _rename_archives(name, spec, restore_id.lower())
+    return ReplacementCluster({**manifest, "metadata": metadata, "spec": spec}, database, owner, tuple(warnings))
+
+
+def _clean_metadata(metadata: Mapping[str, Any], restore_id: str) -> tuple[Object, list[str]]:
+    annotations = fields.mapping(metadata, "annotations")
+    remaining = {key: value for key, value in annotations.items() if key not in _BLOCKING_ANNOTATIONS}
+    warnings = [text for key, text in _BLOCKING_ANNOTATIONS.items() if key in annotations]
+    # The finalizers applied to the old Cluster only.
+    result = {key: value for key, value in metadata.items() if key != "finalizers"}
+    return {**result, "annotations": {**remaining, RESTORE_ID_ANNOTATION: restore_id}}, warnings
+
+
+def _find_bootstrap(spec: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    bootstrap = fields.mapping(spec, "bootstrap")
+    method = next((name for name in _BOOTSTRAP_METHODS if name in bootstrap), "initdb")
+    return method, fields.mapping(bootstrap, method)
+
+
+def _read_login(secret: str, secrets: Iterable[Object]) -> dict[str, str]:
+    """Return the user name and database name stored in an application Secret."""
+    data = next((fields.mapping(obj, "data") for obj in secrets if obj["metadata"].get("name") == secret), {})
+    login = {}
+    for key in ("username", "dbname"):
+        try:
+            text = base64.b64decode(data.get(key, ""), validate=True).decode()
+        except (TypeError, ValueError):
+            continue
+        if text and text != "*":
+            login[key] = text
+    return login
+
+
+def _locale_options(details: SourceDetails) -> Object:
+    """Return the ``initdb`` options for a database's original encoding and locale, if they were recorded."""
+    original = fields.mapping(details, "properties")
+    if not details.get("encoding") or not original.get("collate") or not original.get("ctype"):
+        return {}
+    options = {"encoding": details["encoding"], "localeCollate": original["collate"], "localeCType": original["ctype"]}
+    if original.get("locale"):
+        key = {"icu": "icuLocale", "builtin": "builtinLocale"}.get(str(original.get("provider")))
+        options |= {"localeProvider": original["provider"], key: original["locale"]} if key else {}
+    return options
+
+
+def _drop_data_sources(method: str, options: Mapping[str, Any], spec: Object) -> Iterator[str]:
+    if method != "initdb":
+        yield f"bootstrapped with initdb instead of {method}: the data is loaded from the dumps"
+    if spec.pop("replica", None) is not None:
+        yield "no longer a replica of another cluster"
+    if spec.pop("externalClusters", None):
+        yield "references to other clusters are removed (externalClusters)"
+    skipped = sorted(options.keys() - _PRESERVED_INITDB_KEYS - {"database", "owner", "secret"})
+    if method == "initdb" and skipped:
+        yield f"one-time bootstrap steps are not run again ({', '.join(skipped)})"
+
+
+def _rename_archives(name: str, spec: Object, restore_id: str) -> Iterator[str]:
+    """Set a new ``serverName`` so that the old cluster's backups are never written to, and yield warnings."""
+
+    def new_name(settings: Mapping[str, Any]) -> str:
+        return f"{_RESTORE_SUFFIX.sub('', str(settings.get('serverName') or name))}-drkit-{restore_id}"
+
+    backup = fields.mapping(spec, "backup")
+    store = fields.mapping(backup, "barmanObjectStore")
+    if store:
+        spec["backup"] = {**backup, "barmanObjectStore": {**store, "serverName": new_name(store)}}
+        yield _describe_rename(store, new_name(store), name)
+    plugins = spec.get("plugins")
+    if isinstance(plugins, list):
+        spec["plugins"] = list(plugins)
+        for index, plugin in enumerate(plugins):
+            if fields.at(plugin, "isWALArchiver") or fields.at(plugin, "name") == _BARMAN_PLUGIN:
+                parameters = fields.mapping(plugin, "parameters")
+                spec["plugins"][index] = {**plugin, "parameters": {**parameters, "serverName": new_name(parameters)}}
+                yield _describe_rename(parameters, new_name(parameters), name)
+
+
+def _describe_rename(settings: Mapping[str, Any], new_name: str, name: str) -> str:
+    return f"new backups and WAL go to {new_name}; earlier ones stay under {settings.get('serverName') or name}"
+
+
+def postgres_major(cluster: Object) -> int | None:
+    """Return the PostgreSQL major version of a Cluster, or None if its spec does not show it."""
+    spec = fields.mapping(cluster, "spec")
+    from_catalog: object = fields.at(spec, "imageCatalogRef", "major")
+    if isinstance(from_catalog, int):
+        return from_catalog
+    tag = _MAJOR_IN_TAG.search(str(spec.get("imageName") or "").partition("@")[0])
+    return int(tag[1]) if tag else None
+
+
+def find_incompatibilities(cluster: Object, databases: Mapping[str, SourceDetails]) -> list[str]:
+    """Return the reasons why the dumps cannot be loaded into a Cluster: its version or its volume size.
+
+    Args:
+        databases: the descriptor details of the databases to load, by name.
+    """
+    reasons = []
+    cluster_major = postgres_major(cluster)
+    for name, details in sorted(databases.items()):
+        dump_major = int(str(fields.mapping(details, "versions").get("postgresql", 0)).partition(".")[0])
+        if cluster_major is not None and cluster_major < dump_major:
+            reasons.append(f"it runs PostgreSQL {cluster_major}, the dump of {name} is from {dump_major}")
+    needed = sum(int(details.get("disk_bytes") or 0) for details in databases.values())
+    capacity = volume_bytes(cluster)
+    if capacity is not None and capacity < needed:
+        reasons.append(f"its volumes have {capacity} bytes, its databases need {needed}")
+    return reasons

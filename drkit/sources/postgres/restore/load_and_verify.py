@@ -1,0 +1,462 @@
+"""Restoring one database: create roles, create, load, analyze, verify, rename, and restore properties.
+
+Every step is idempotent. After a failover it is retried on the new primary a limited number of times.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.text_format import first_lines
+from drkit.sources.postgres import fingerprints, roles, system_catalog
+from drkit.sources.postgres.client.programs import client_major
+from drkit.sources.postgres.client.sql_session import (
+    INVALID_PARAMETER_VALUE,
+    UNTRANSLATABLE_CHARACTER,
+    WRONG_OBJECT_TYPE,
+    StatementFailed,
+    quote_identifier,
+    quote_literal,
+    try_statement,
+)
+from drkit.sources.postgres.load import background_jobs
+from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
+from drkit.sources.postgres.restore.staging_database import (
+    admit_all_roles,
+    admit_granted_roles,
+    database_exists,
+    drop_staging,
+    find_marker,
+    has_own_staging,
+    in_use_hint,
+    mark_unverified,
+    mark_verified,
+    remove_marker,
+    rename_staging,
+    staging_name,
+    staging_server,
+    terminate_stale_sessions,
+)
+from drkit.sources.postgres.restore.target_database import (
+    MAX_LISTED_OBJECTS,
+    database_session,
+    fetch_one,
+    log_in,
+    maintenance_session,
+    require_empty,
+    retry_on_failover,
+    wait_for_replicas,
+)
+from drkit.sources.postgres.source_settings import owner_settings, set_statement
+from drkit.vault.points.archive_reader import open_stored_dump
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from drkit.common.progress import Task
+    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+    from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession
+    from drkit.sources.postgres.restore.target_database import TargetDatabase
+    from drkit.vault.vault import Vault
+
+
+_LOCK_KEY = 0x64726B6974
+"""The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""
+_LOCK_ATTEMPTS = 5
+_ROLE_ATTEMPTS = 3
+_TABLES_TO_ANALYZE = """
+select pg_get_userbyid(relowner), nspname, array_agg(c.oid::regclass::text)
+  from pg_class c join pg_namespace n on n.oid = relnamespace
+ where relkind in ('r', 'p', 'm') and not relispartition and nspname <> 'information_schema' and nspname !~ '^pg_'
+ group by 1, 2"""
+
+
+def missing_roles(destination: RestoreDestination, needed: Iterable[str]) -> set[str]:
+    """Return the needed roles that do not exist on the server."""
+
+    def step(server: DatabaseServer, _: int) -> set[str]:
+        with maintenance_session(server) as session:
+            return set(needed) - _list_roles(session)
+
+    return retry_on_failover(destination, step)
+
+
+def create_roles(
+    destination: RestoreDestination,
+    script: str,
+    only: Iterable[str] | None,
+    on_refusal: Callable[[RefusedObject], None] | None = None,
+    warn: Callable[[str], None] = lambda _: None,
+) -> list[str]:
+    """Create the missing roles of a globals script and return their names.
+
+    Args:
+        on_refusal: receives each refused statement. Without it, one refusal fails the step and no role is created.
+        warn: receives a message for each group that an existing role has joined.
+    """
+    names = None if only is None else set(only)
+
+    def step(server: DatabaseServer, _: int) -> tuple[list[str], list[RefusedObject]]:
+        with maintenance_session(server) as session:
+            statements = roles.missing_role_statements(script, _list_roles(session), names)
+            session.execute("begin")
+            reasons = _try_statements(session, statements)
+            # The operator may be creating the same roles concurrently, and existing roles are not redefined.
+            for _attempt in range(_ROLE_ATTEMPTS):
+                if _list_roles(session).isdisjoint(roles.created_roles(reasons)):
+                    break
+                session.execute("rollback and chain")
+                statements = roles.missing_role_statements(script, _list_roles(session), names)
+                reasons = _try_statements(session, statements)
+            refused = [
+                RefusedObject(what="a role definition", reason=reason, statement=f"{statement};")
+                for statement, reason in reasons.items()
+            ]
+            _require_complete(server, refused, strict=on_refusal is None)
+            session.execute("commit")
+            wait_for_replicas(session)
+        return [statement for statement in statements if statement not in reasons], refused
+
+    executed, refused = retry_on_failover(destination, step)
+    for warning in roles.describe_joined_groups(executed):
+        warn(warning)
+    if on_refusal is not None:
+        for item in refused:
+            on_refusal(item)
+    return roles.created_roles(executed)
+
+
+def _try_statements(session: SqlSession, statements: Iterable[str]) -> dict[str, str]:
+    """Run statements in the open transaction, and return the reason for each refused one."""
+    reasons = {}
+    for statement in statements:
+        session.execute("savepoint statement")
+        libraries = roles.preloaded_libraries(statement)
+        guarded = system_catalog.if_libraries_load(libraries, statement) if libraries else statement
+        if reason := try_statement(session, guarded):
+            reasons[statement] = reason
+            session.execute("rollback to statement")
+        session.execute("release statement")
+    return reasons
+
+
+def _require_complete(server: DatabaseServer, refused: Sequence[RefusedObject], *, strict: bool) -> None:
+    if strict and refused:
+        reasons = "; ".join(first_lines([str(item) for item in refused], MAX_LISTED_OBJECTS))
+        raise RestoreFailed(
+            f"{server.display_name}: PostgreSQL refused {reasons}",
+            "to restore everything else despite --strict, add --accept-incomplete when you continue",
+        )
+
+
+def _list_roles(session: SqlSession) -> set[str]:
+    return {str(name) for (name,) in session.execute("select rolname from pg_catalog.pg_roles")}
+
+
+def create_database(database: TargetDatabase) -> list[str]:
+    """Create a staging database with the original's encoding and locale, unless the target database exists.
+
+    Returns:
+        Warnings about differences from the original.
+    """
+
+    def step(server: DatabaseServer, _: int) -> list[str]:
+        with maintenance_session(server) as session:
+            drop_staging(session, server)
+            return [] if database_exists(session, server.database) else _create_staging(session, server, database)
+
+    return retry_on_failover(database.destination, step)
+
+
+def _create_staging(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> list[str]:
+    name, encoding = staging_name(server.database), database.source.details["encoding"]
+    # Privileges are restored last, so other roles must stay out. Only superusers are exempt from the limit.
+    limit = " connection limit 0" if fetch_one(session, "select current_setting('is_superuser')::bool")[0] else ""
+    create = system_catalog.create_database_statement(name, encoding, database.source.details["properties"])
+    try:
+        session.execute(create + limit)
+    except StatementFailed as error:
+        if error.sqlstate not in (WRONG_OBJECT_TYPE, INVALID_PARAMETER_VALUE):
+            raise
+        session.execute(
+            f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}{limit}"
+        )
+        return [f"{server.database} uses the server's default locale instead of the original one: {error}"]
+    return []
+
+
+def rename_database(database: TargetDatabase) -> None:
+    """Give the staging database its final name, or remove the marker from an existing database.
+
+    Raises:
+        TargetNotEmpty: the name has been taken in the meantime.
+        VerificationFailed: the staging database is not the one that was verified.
+    """
+
+    def step(server: DatabaseServer, _: int) -> None:
+        with maintenance_session(server) as session:
+            rename_staging(session, server)
+        with database_session(server) as session:
+            remove_marker(session)
+            background_jobs.resume(session)
+            wait_for_replicas(session)
+
+    retry_on_failover(database.destination, step)
+
+
+def _staging_or_final(server: DatabaseServer) -> DatabaseServer:
+    with maintenance_session(server) as session:
+        return staging_server(server) if has_own_staging(session, server) else server
+
+
+def restore_properties(database: TargetDatabase, *, resumed: bool = False) -> list[str]:
+    """Restore the database's owner, privileges, settings and comment, unless it already has its own.
+
+    Args:
+        resumed: an earlier attempt started this step.
+
+    Returns:
+        Warnings about differences from the original. Missing privileges do not fail the restore.
+    """
+    return retry_on_failover(
+        database.destination,
+        lambda server, attempt: _apply_properties(server, database, resumed=resumed or attempt > 1),
+    )
+
+
+def _apply_properties(server: DatabaseServer, database: TargetDatabase, *, resumed: bool) -> list[str]:
+    original, name = database.source.details["properties"], server.database
+    with database_session(server) as session, maintenance_session(server) as maintenance:
+        current = system_catalog.read_properties(session)
+        statements = system_catalog.property_statements(name, original, current, resumed=resumed)
+        if current["owner"] == fetch_one(session, "select current_user")[0]:
+            statements.append(f"alter database {quote_identifier(name)} owner to {quote_identifier(original['owner'])}")
+            # The new owner has taken over the privileges that the restoring user had granted to itself.
+            statements += [statement for statement in statements if statement.startswith("grant ")]
+        refused = []
+        for statement in statements:
+            try:
+                _execute_in_encoding(statement, session, maintenance)
+            except StatementFailed as error:
+                refused.append(error.reason)
+        remaining = system_catalog.diff_properties(original, system_catalog.read_properties(session))
+        wait_for_replicas(session)
+    reasons = f" ({'; '.join(refused)})" if refused else ""
+    return [f"properties of database {name}: {text}{reasons}" for text in remaining]
+
+
+def _execute_in_encoding(statement: str, session: SqlSession, maintenance: SqlSession) -> None:
+    """Run a statement inside the database, so that its text is stored in that database's encoding.
+
+    If the encoding cannot represent the statement, for example the database's own name, use the maintenance session.
+    """
+    try:
+        session.execute(statement)
+    except StatementFailed as error:
+        if error.sqlstate != UNTRANSLATABLE_CHARACTER:
+            raise
+        maintenance.execute(statement)
+
+
+@contextmanager
+def _lock_database(server: DatabaseServer) -> Iterator[ManagedSession]:
+    """Hold the database's advisory lock, or raise ``TargetNotEmpty`` if another restore holds it."""
+    with database_session(server) as session:
+        for _ in range(_LOCK_ATTEMPTS):  # give the server time to notice a killed drkit process
+            terminate_stale_sessions(session, server)
+            if fetch_one(session, f"select pg_catalog.pg_try_advisory_lock({_LOCK_KEY})")[0]:
+                break
+            process.pause(1.0)
+        else:
+            raise TargetNotEmpty(
+                f"{server.display_name} is being restored by another drkit", in_use_hint(session, server)
+            )
+        yield session
+
+
+@dataclass(frozen=True)
+class DumpOrigin:
+    """The inputs for reading a dump from its vault."""
+
+    vault: Vault
+    staging: Path
+    """The directory in which a directory-format dump may be unpacked."""
+    task: Task
+
+
+class _NeedsFinalName(Exception):
+    """An extension, such as pg_cron, can only be created in the database that the server's configuration names."""
+
+
+def load_dump(
+    database: TargetDatabase, origin: DumpOrigin, *, sessions: int, resumed: bool, strict: bool = False
+) -> LoadResult:
+    """Load the dump into the staging database or, if the target database exists, into that.
+
+    Args:
+        sessions: the number of parallel jobs.
+        resumed: an earlier attempt started this step, and may have finished it without recording that.
+        strict: fail, and leave nothing behind, if PostgreSQL refuses an object.
+    """
+
+    def step(server: DatabaseServer, attempt: int) -> LoadResult:
+        load = _DatabaseLoad(
+            server=server,
+            database=database,
+            origin=origin,
+            jobs=sessions,
+            resumed=resumed or attempt > 1,
+            strict=strict,
+        )
+        result = load.into_staging() or load.in_place()
+        with maintenance_session(server) as session:
+            wait_for_replicas(session)
+        return result
+
+    return retry_on_failover(database.destination, step)
+
+
+@dataclass(kw_only=True)
+class _DatabaseLoad:
+    server: DatabaseServer
+    database: TargetDatabase
+    origin: DumpOrigin
+    jobs: int
+    resumed: bool
+    strict: bool
+
+    def into_staging(self) -> LoadResult | None:
+        """Load the staging database. Return ``None`` if the dump has to go into the target database itself."""
+        server, staging = self.server, staging_name(self.server.database)
+        with maintenance_session(server) as session:
+            has_staging = has_own_staging(session, server)
+            if not has_staging and database_exists(session, server.database):
+                return None
+            if self.resumed or not has_staging:
+                drop_staging(session, server)
+                _create_staging(session, server, self.database)
+            try:
+                return self._fill_staging()
+            except TargetNotEmpty:  # the staging database belongs to another restore, so keep it
+                raise
+            except _NeedsFinalName:
+                drop_staging(session, server)
+                _create_staging(session, server, self.database)
+                admit_all_roles(session, staging)
+                session.execute(f"alter database {staging} rename to {quote_identifier(server.database)}")
+                return None
+            except BaseException:
+                with suppress(Exception):  # otherwise the next restore drops it
+                    drop_staging(session, server)
+                raise
+
+    def _fill_staging(self) -> LoadResult:
+        staging = staging_server(self.server)
+        names = (self.server.database, staging.database, "database")
+        with _lock_database(staging) as session, self._open(staging, session) as load:
+            admit_granted_roles(session, staging.database)
+            self._load_in_sections(load, staging, session, database_names=names)
+            return load.result
+
+    def in_place(self) -> LoadResult:
+        """Load an existing database: in one transaction if possible, so that an interruption leaves it empty."""
+        with _lock_database(self.server) as session:
+            is_partial = self.resumed and find_marker(session)
+            if not is_partial:
+                has_objects = self.resumed and system_catalog.list_user_objects(session)
+                if has_objects and not fingerprints.compare_restored(session, self.database.source.details):
+                    return LoadResult()
+                require_empty(session, self.server)
+            with self._open(self.server, session) as load:
+                if is_partial:
+                    load.drop_objects(since=find_marker(session))
+                if is_partial or not load.try_in_transaction():
+                    self._load_marked(session, load)
+                return load.result
+
+    def _load_marked(self, session: SqlSession, load: DumpLoad) -> None:
+        mark_unverified(session)
+        try:
+            self._load_in_sections(load, self.server, session)
+        except BaseException:
+            with suppress(Exception):  # otherwise the marker stays, for --resume
+                terminate_stale_sessions(session, self.server)
+                load.drop_objects(since=find_marker(session))
+                if len(system_catalog.list_user_objects(session)) == 1:
+                    remove_marker(session)
+            raise
+
+    def _load_in_sections(
+        self, load: DumpLoad, server: DatabaseServer, session: SqlSession, *, database_names: Sequence[str] = ()
+    ) -> None:
+        def before_rows() -> None:
+            if any(name in item.reason for item in load.result.refused_extensions for name in database_names):
+                raise _NeedsFinalName
+            _require_complete(self.server, load.result.refused, strict=self.strict)
+
+        load.load_in_sections(partial(log_in, server, self._major(session)), jobs=self.jobs, before_rows=before_rows)
+        _require_complete(self.server, load.result.refused, strict=self.strict)
+
+    def _major(self, session: SqlSession) -> int:
+        return max(system_catalog.server_major(session), client_major(self.database.source.details))
+
+    @contextmanager
+    def _open(self, server: DatabaseServer, session: SqlSession) -> Iterator[DumpLoad]:
+        source, origin = self.database.source, self.origin
+        program = server.pg_restore(self._major(session))
+        with open_stored_dump(origin.vault, source, origin.staging, origin.task) as dump:
+            yield DumpLoad(dump, program, session, source.details)
+
+
+def analyze_database(database: TargetDatabase) -> list[str]:
+    """Collect statistics, without which the first queries after a restore take minutes. Return warnings."""
+
+    def step(server: DatabaseServer, _: int) -> list[str]:
+        with database_session(_staging_or_final(server)) as session:
+            session.execute("set client_min_messages = error")
+            warnings = []
+            for owner, schema, tables in session.execute(_TABLES_TO_ANALYZE).fetchall():
+                # ANALYZE evaluates the expressions of indexes and statistics.
+                settings = owner_settings(database.source.details, owner=owner, schema=schema)
+                session.execute(set_statement(settings, local=False))
+                if try_statement(session, f"analyze {', '.join(tables)}"):
+                    reasons = {table: try_statement(session, f"analyze {table}") for table in tables}
+                    warnings += [f"{table} has no statistics: {reason}" for table, reason in reasons.items() if reason]
+            return warnings
+
+    return retry_on_failover(database.destination, step)
+
+
+def verify_database(database: TargetDatabase, missing: Mapping[str, int] | None = None) -> list[str]:
+    """Compare the database's fingerprint with the one recorded at backup time, and return warnings.
+
+    Args:
+        missing: the tables and sequences whose data the load has reported as refused, with the number of rows.
+
+    Raises:
+        VerificationFailed: the fingerprints differ.
+    """
+
+    def step(server: DatabaseServer, _: int) -> list[str]:
+        restored = _staging_or_final(server)
+        with database_session(restored) as session:
+            mismatches = fingerprints.compare_restored(session, database.source.details, missing)
+            warnings = fingerprints.compare_computed(session, database.source.details)
+            if not mismatches:
+                mark_verified(session, server)
+                wait_for_replicas(session)
+        if mismatches:
+            raise VerificationFailed(
+                f"{restored.display_name} differs from the backup of {database.source.name}: "
+                f"{'; '.join(mismatches[:MAX_LISTED_OBJECTS])}",
+                "do not use this database; check the recovery point: drkit verify --deep",
+            )
+        return warnings
+
+    return retry_on_failover(database.destination, step)

@@ -1,0 +1,372 @@
+"""Connections to a target database, its preflight checks, and retries on the new primary after a failover."""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, TypeVar
+
+from drkit.cluster import cnpg
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
+from drkit.common.text_format import join_truncated
+from drkit.sources.postgres import extensions, system_catalog
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.programs import client_major, major_version
+from drkit.sources.postgres.client.sql_session import (
+    StatementFailed,
+    indicates_server_loss,
+    quote_identifier,
+    quote_literal,
+)
+from drkit.sources.postgres.restore.staging_database import database_exists
+from drkit.sources.postgres.source_settings import neutralize_session
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+    from drkit.cluster.kube.api import KubeClient, PodProcess
+    from drkit.sources.postgres.client.connection import Login
+    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+    from drkit.sources.postgres.client.sql_session import ManagedSession, Row, SqlSession
+    from drkit.sources.postgres.load.pg_restore import PgRestore
+    from drkit.vault.points.descriptor import SourceEntry
+
+
+MAX_LISTED_OBJECTS = 5
+
+
+_OUT_OF_CONNECTIONS = re.compile("too many c|connection slots")
+_ATTEMPTS = 4
+_PAUSE_SECONDS = 2.0
+_REPLICATION_TIMEOUT_SECONDS = 60.0
+_REPLICATION_POLL_SECONDS = 0.2
+_Result = TypeVar("_Result")
+
+_WATCH_POLL_SECONDS = 1.0
+_POLLS_PER_POD_CHECK = 15
+_POD_CHECKS_AFTER_ERROR = 5
+"""The API server learns that a container has exited a few seconds after its clients do."""
+
+
+@dataclass(frozen=True)
+class TargetDatabase:
+    """A database of the target and the source to restore into it."""
+
+    destination: RestoreDestination
+    source: SourceEntry
+
+    @property
+    def major(self) -> int:
+        """The major version of the server that was dumped."""
+        return major_version(self.source.details["versions"]["postgresql"])
+
+
+def check_database(database: TargetDatabase, *, must_be_empty: bool, accept_incomplete: bool = False) -> None:
+    """Check that the dump can be restored into the database, without changing anything.
+
+    Args:
+        accept_incomplete: continue although tables need an extension that the server does not have.
+
+    Raises:
+        TargetNotEmpty: the database contains objects.
+        PreflightFailed: the server is unreachable or too old, or an extension, a privilege or disk space is missing.
+    """
+    server = current_server(database.destination)
+    with maintenance_session(server) as session:
+        _require_primary(session, server)
+        _check_versions(session, server, database)
+        if not accept_incomplete:
+            _require_extensions(session, server, database)
+        exists = database_exists(session, server.database)
+        if not exists:
+            _require_createdb(session, server)
+    if exists:
+        with database_session(server) as session:
+            _check_encoding(session, server, database)
+            _require_create(session, server)
+            if must_be_empty:
+                require_empty(session, server)
+
+
+def _require_primary(session: SqlSession, server: DatabaseServer) -> None:
+    if fetch_one(session, "select pg_is_in_recovery()")[0]:
+        raise PreflightFailed(
+            f"{server.display_name} is a standby, which accepts no writes",
+            "restore to the primary, or promote this server",
+            transient=True,
+        )
+
+
+def _require_create(session: SqlSession, server: DatabaseServer) -> None:
+    allowed, user = fetch_one(
+        session,
+        """select has_database_privilege(current_database(), 'create')
+                  or exists (select from pg_namespace where nspname = 'public' and has_schema_privilege(oid, 'create')),
+                  current_user""",
+    )
+    if not allowed:
+        raise PreflightFailed(
+            f"{server.display_name}: {user} may not create objects in the database",
+            f"as a superuser, run: alter database {quote_identifier(server.database)}"
+            f" owner to {quote_identifier(user)}",
+        )
+
+
+def _check_versions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    major = system_catalog.server_major(session)
+    if major < database.major:
+        raise PreflightFailed(
+            f"{server.display_name} is PostgreSQL {major}, the dump is from {database.major}",
+            f"restore into PostgreSQL {database.major} or newer",
+        )
+    details = database.source.details
+    server.check_can_load(max(major, client_major(details)), details["dump_format"], details.get("disk_bytes"))
+
+
+def _require_extensions(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    if missing := extensions.list_missing(session, database.source.details):
+        raise PreflightFailed(
+            f"{server.display_name} is missing the extensions {', '.join(missing)}, which tables need",
+            "install their packages on that server; or restore all other tables with --accept-incomplete",
+        )
+
+
+def _require_createdb(session: SqlSession, server: DatabaseServer) -> None:
+    allowed, user = fetch_one(
+        session,
+        "select rolsuper or rolcreatedb, rolname from pg_catalog.pg_roles where rolname = current_user",
+    )
+    if not allowed:
+        raise PreflightFailed(
+            f"{server.display_name}: the database does not exist and {user} may not create it",
+            f"as a superuser, run: create database {quote_identifier(server.database)} owner {quote_identifier(user)};"
+            f" or: alter role {quote_identifier(user)} createdb",
+        )
+
+
+def require_empty(session: SqlSession, server: DatabaseServer) -> None:
+    """Raise ``TargetNotEmpty`` if the database contains user objects."""
+    objects = system_catalog.list_user_objects(session)
+    if objects:
+        listed = join_truncated([f"{kind} {name}" for kind, name in objects], MAX_LISTED_OBJECTS)
+        raise TargetNotEmpty(
+            f"{server.display_name} is not empty: {listed}; nothing was changed",
+            "restore into an empty database, or continue an interrupted restore with --resume",
+        )
+
+
+def _check_encoding(session: SqlSession, server: DatabaseServer, database: TargetDatabase) -> None:
+    actual = str(fetch_one(session, "select pg_catalog.getdatabaseencoding()")[0])
+    expected = database.source.details["encoding"]
+    if actual not in (expected, "UTF8"):
+        raise PreflightFailed(
+            f"{server.display_name} has the encoding {actual}, the dump is in {expected}",
+            f"create the database with encoding {expected} or UTF8, or drop it and let the restore create it",
+        )
+
+
+def fetch_one(session: SqlSession, query: str) -> Row:
+    """Run a query that always returns a row, and return that row."""
+    row = session.execute(query).fetchone()
+    assert row is not None  # noqa: S101 - guaranteed by the caller's query
+    return row
+
+
+def current_server(destination: RestoreDestination) -> DatabaseServer:
+    """Return the server that currently hosts the database, or raise ``PreflightFailed``."""
+    try:
+        return destination.server()
+    except SourceFailed as error:
+        raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
+
+
+@contextmanager
+def database_session(server: DatabaseServer) -> Iterator[ManagedSession]:
+    """Open a session to the database. A failed statement raises ``RestoreFailed``."""
+    try:
+        session = server.connect()
+    except SourceFailed as error:
+        raise PreflightFailed(error.message, error.hint, transient=error.transient) from error
+    with _translate_errors(server, session):
+        yield session
+
+
+@contextmanager
+def maintenance_session(server: DatabaseServer) -> Iterator[ManagedSession]:
+    """Open a session to the server, whether or not the target database exists."""
+    first_error: DrkitError | None = None
+    for database in server.maintenance_databases:
+        try:
+            session = server.with_database(database).connect()
+        except SourceFailed as error:
+            first_error = first_error or PreflightFailed(error.message, error.hint, transient=error.transient)
+            continue
+        with _translate_errors(server, session):
+            yield session
+        return
+    assert first_error is not None  # noqa: S101 - every connection attempt failed
+    raise first_error
+
+
+def log_in(server: DatabaseServer, major: int, login: Login) -> tuple[PgRestore, ManagedSession] | None:
+    """Connect to the database as a new role. Return ``None`` if the server admits that role to no database.
+
+    Raises:
+        RestoreFailed: the failure is transient, or only this database refuses the role, as its owner could arrange.
+    """
+    restricted = server.with_login(login)
+    try:
+        session = restricted.connect()
+    except SourceFailed as error:
+        if error.transient or _OUT_OF_CONNECTIONS.search(error.message) or _admits(restricted):
+            raise RestoreFailed(
+                f"the temporary role that loads the dump cannot connect: {error.message}",
+                "check the connection limits and pg_hba.conf, then repeat the command with --resume",
+                transient=error.transient,
+            ) from error
+        return None
+    if fetch_one(session, "select session_user")[0] != login.user:  # a pooler may use one role for all clients
+        session.close()
+        return None
+    return restricted.pg_restore(major), session
+
+
+def _admits(server: DatabaseServer) -> bool:
+    try:
+        with maintenance_session(server):
+            return True
+    except PreflightFailed:
+        return False
+
+
+@contextmanager
+def _translate_errors(server: DatabaseServer, session: ManagedSession) -> Iterator[None]:
+    try:
+        neutralize_session(session)
+        yield
+    except StatementFailed as error:
+        raise RestoreFailed(
+            f"{server.display_name}: {error}",
+            "fix the cause, then repeat the command with --resume",
+            transient=error.lost,
+        ) from error
+    finally:
+        session.close()
+
+
+def retry_on_failover(destination: RestoreDestination, step: Callable[[DatabaseServer, int], _Result]) -> _Result:
+    """Call ``step(server, attempt)`` on the current server, and again after each failover.
+
+    When the attempts run out, the error is marked as transient: a node may need more time to boot.
+    """
+    attempt = 1
+    while True:
+        server = current_server(destination)
+        try:
+            return step(server, attempt)
+        except (RestoreFailed, PreflightFailed) as error:
+            if not server.has_failed_over(error):
+                raise
+            error.transient = True
+            if attempt == _ATTEMPTS:
+                raise
+        process.pause(_PAUSE_SECONDS * attempt)
+        attempt += 1
+
+
+def wait_for_replicas(session: SqlSession) -> None:
+    """Wait until the replicas have flushed the current WAL, so that a completed step survives a failover.
+
+    The wait is bounded. Replicas that are not streaming yet are ignored, because they cannot be promoted.
+    """
+    position = quote_literal(str(fetch_one(session, "select pg_catalog.pg_current_wal_lsn()::text")[0]))
+    query = "select count(*) from pg_catalog.pg_stat_replication where state = 'streaming' and flush_lsn < "
+    deadline = time.monotonic() + _REPLICATION_TIMEOUT_SECONDS
+    while fetch_one(session, query + position)[0] and time.monotonic() < deadline:
+        process.pause(_REPLICATION_POLL_SECONDS)
+
+
+@dataclass(frozen=True)
+class PrimaryDestination:
+    """A database on the current primary of a CloudNativePG cluster."""
+
+    kube: KubeClient
+    cluster: PostgresCluster
+    database: str
+    application: str
+    """The ``application_name`` of the sessions."""
+
+    @property
+    def display_name(self) -> str:
+        return f"{self.cluster}/{self.database}"
+
+    def server(self) -> InstanceServer:
+        """Return the current primary, waiting for one if necessary."""
+        primary = cnpg.wait_for_instance(self.kube, self.cluster, "primary")
+        runner = WatchedPodExec(self.kube, primary)
+        return InstanceServer(
+            runner, self.cluster.namespace, primary.pod, self.database, application=self.application, instance=primary
+        )
+
+
+@dataclass(frozen=True)
+class InstanceServer(PodDatabase):
+    """A PostgreSQL server in a pod that can detect that it was restarted or replaced."""
+
+    kube: WatchedPodExec
+    instance: PostgresInstance = field(kw_only=True)
+
+    def has_failed_over(self, error: DrkitError) -> bool:
+        """Return whether the error, or the API server within a few seconds, indicates a failover.
+
+        A lost connection always counts, because the API server may take a minute to learn the cause.
+        """
+        if error.transient or indicates_server_loss(error.message):
+            return True
+        for _ in range(_POD_CHECKS_AFTER_ERROR):
+            with suppress(SourceFailed):  # an API outage says nothing about the instance
+                if not cnpg.is_still_ready(self.kube.kube, self.instance):
+                    return True
+            process.pause(_WATCH_POLL_SECONDS)
+        return False
+
+
+@dataclass(frozen=True)
+class WatchedPodExec:
+    """Runs commands in an instance's pod and aborts them if the instance is replaced or drkit is stopped.
+
+    A node that loses power does not close its connections, and a signal does not interrupt a blocked worker thread.
+    """
+
+    kube: KubeClient
+    instance: PostgresInstance
+
+    @contextmanager
+    def execute(
+        self, namespace: str, pod: str, container: str, argv: Sequence[str], *, stdin: bool = False
+    ) -> Iterator[PodProcess]:
+        finished = threading.Event()
+        with self.kube.execute(namespace, pod, container, argv, stdin=stdin) as command:
+            threading.Thread(target=self._watch, args=(command, finished), name=f"watch {pod}", daemon=True).start()
+            try:
+                yield command
+            finally:
+                finished.set()
+
+    def _watch(self, command: PodProcess, finished: threading.Event) -> None:
+        polls = 0
+        while not finished.wait(_WATCH_POLL_SECONDS):
+            polls += 1
+            if process.is_stopping() or (polls % _POLLS_PER_POD_CHECK == 0 and self._was_replaced()):
+                command.abort()
+                return
+
+    def _was_replaced(self) -> bool:
+        with suppress(SourceFailed):  # an API outage says nothing about the instance
+            return not cnpg.is_still_ready(self.kube, self.instance)
+        return False

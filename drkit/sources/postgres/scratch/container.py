@@ -1,0 +1,266 @@
+"""A scratch server in a container, for machines without the required PostgreSQL version.
+
+The server has no network and no password. It trusts its Unix socket, which only drkit's user and root can reach. A
+password would be visible in ``docker inspect``.
+
+The container exits when its stdin closes, which the kernel does however drkit exits. The next run finds leftover
+containers by their label and removes them.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import subprocess
+import tempfile
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.state import workspace
+from drkit.sources.postgres.client.programs import wait_until_ready
+from drkit.sources.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from drkit.common.progress import Reporter
+    from drkit.sources.postgres.scratch.server import ScratchSeed
+
+
+LABEL = "dev.drkit.scratch"
+"""The label of scratch containers. Its value identifies the directory with the workspace of the same name."""
+
+_log = logging.getLogger(__name__)
+
+_COMMAND_SECONDS = 30.0
+_PULL_SECONDS = 3600.0
+_STOP_SECONDS = 15.0
+_MAX_PARENT_LENGTH = 107 - len("/drkit-1234567-abcdefgh/server/.s.PGSQL.5432")
+
+# An anonymous volume. This directory is world-writable in every image, and a new volume inherits its mode.
+_VOLUME = "/var/tmp"  # noqa: S108 - see above
+_DATA = f"{_VOLUME}/data"
+
+# PostgreSQL is PID 1, and a background job stops it at EOF on stdin. The job loops because PID 1 ignores signals until
+# it has installed a handler.
+_SCRIPT = """set -e
+{initdb}
+exec 3<&0 </dev/null
+(cat <&3 >/dev/null; while kill -QUIT 1; do sleep 1; done) &
+exec {postgres} 3<&-
+"""
+
+# Set by libpq_environment. `docker exec --env NAME` reads the value from the environment, not from arguments.
+_FORWARDED_VARIABLES = (
+    "PGHOST",
+    "PGPORT",
+    "PGUSER",
+    "PGDATABASE",
+    "PGOPTIONS",
+    "PG_COLOR",
+    "PG_COLORS",
+    "PGTZ",
+    "PGCONNECT_TIMEOUT",
+    "LANG",
+    "LC_ALL",
+)
+
+
+@dataclass(frozen=True)
+class DockerCli:
+    """The ``docker`` command for the user's engine."""
+
+    command: tuple[str, ...]
+
+    def run(self, *arguments: str, deadline: float = _COMMAND_SECONDS) -> process.Completed:
+        """Run a docker subcommand.
+
+        Raises:
+            FileNotFoundError: docker is not installed.
+            PreflightFailed: the engine did not respond within ``deadline`` seconds.
+        """
+        try:
+            return process.run([*self.command, *arguments], deadline=deadline, env=process.clean_environment())
+        except process.DeadlineExceeded as error:
+            raise PreflightFailed(f"the Docker engine is not responding: {error}", "restart Docker") from error
+
+
+def docker_cli(environment: Mapping[str, str]) -> DockerCli:
+    """Turn ``DOCKER_*`` variables into options, because child processes get a clean environment."""
+    options = {"DOCKER_CONFIG": "--config", "DOCKER_CONTEXT": "--context", "DOCKER_HOST": "--host"}
+    pairs = [(option, environment[name]) for name, option in options.items() if environment.get(name)]
+    return DockerCli(("docker", *(part for pair in pairs for part in pair)))
+
+
+@contextmanager
+def start_container_server(
+    major: int, image: str, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
+) -> Iterator[ScratchServer]:
+    """Start a scratch server in a container. Leaving the block deletes the container and its data.
+
+    Args:
+        image: needs ``sh``, a user ``postgres``, and PostgreSQL's programs on PATH. Pulled if missing.
+        parent: the directory for the socket and unpacked dumps; defaults to the temporary directory.
+
+    Raises:
+        PreflightFailed: the engine or image is unavailable, or the image has another version.
+    """
+    docker = docker_cli(os.environ)
+    _require_engine(docker, major)
+    _require_image(docker, major, image, reporter)
+    with workspace(_workspace_parent(parent)) as root:
+        _remove_orphans(docker, root.parent)
+        # The workspace is private. Its contents are open, because the engine may map the server's user to any UID.
+        directory = root / "server"
+        directory.mkdir()
+        directory.chmod(0o777)
+        dumps = root / "dumps"
+        dumps.mkdir()
+        dumps.chmod(0o755)
+        log = root / "log"
+        start = seed if isinstance(seed, EmptySeed) else seed.prepare(dumps / "seed", directory, copy_to=_DATA)
+        with log.open("wb") as output:
+            running = process.spawn(
+                [*docker.command, *run_arguments(root.name, image, directory, dumps, start)],
+                env=process.clean_environment(),
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+            )
+        try:
+            scratch = ScratchServer(
+                major, directory, dumps, lambda program: _client_command(docker, root.name, program)
+            )
+            if not isinstance(seed, EmptySeed):
+                yield seed.wait(scratch, dumps, running, log)
+                return
+            _require_server(scratch, image, running, log)
+            _log.info("the scratch PostgreSQL %s runs in a container of %s", major, image)
+            yield scratch.move_socket(dumps)
+        finally:
+            _stop_container(docker, root.name, running)
+
+
+def _workspace_parent(parent: Path | None) -> Path:
+    """Return ``parent``, unless the socket path would exceed the 107 bytes of unix(7)."""
+    if parent is not None and len(os.fsencode(parent.absolute())) <= _MAX_PARENT_LENGTH:
+        return parent.absolute()
+    return Path(tempfile.gettempdir()).absolute()
+
+
+def run_arguments(name: str, image: str, directory: Path, dumps: Path, start: EmptySeed | str = EMPTY) -> list[str]:
+    """Return the arguments for a container without network, privileges or logs.
+
+    ``directory`` (for the socket) and ``dumps`` (read-only) are mounted at the same paths as on the host.
+    ``start`` describes an empty server, or is a script that starts one on a base backup.
+    """
+    path, dumps_path = (str(mount).replace('"', '""') for mount in (directory, dumps))  # --mount is CSV
+    label = _label(directory.parent.parent)
+    options = ["run", "--rm", "--interactive", "--pull", "never", "--name", name, "--label", label]
+    options += ["--network", "none", "--log-driver", "none", "--user", "postgres", "--read-only", "--cap-drop", "ALL"]
+    options += ["--security-opt", "no-new-privileges", "--shm-size", "1g", "--volume", _VOLUME]
+    options += ["--mount", f'type=bind,"source={path}","target={path}"']
+    options += ["--mount", f'type=bind,"source={dumps_path}","target={dumps_path}",readonly', "--entrypoint", "sh"]
+    if isinstance(start, EmptySeed):
+        initdb, server = initdb_command("initdb", _DATA), postgres_command("postgres", _DATA, directory, start.settings)
+    else:
+        initdb, server = [], ["sh", "-c", start]
+    script = _SCRIPT.format(initdb=shlex.join(initdb), postgres=shlex.join(server))
+    return [*options, image, "-c", script]
+
+
+def _label(parent: Path) -> str:
+    """Identify a directory by its inode, because containers that share the engine have different files at one path."""
+    status = parent.stat()
+    return f"{LABEL}={status.st_dev}.{status.st_ino}"
+
+
+def _client_command(docker: DockerCli, name: str, program: str) -> list[str]:
+    """Return the image's own client: clients read the untrusted dump and talk to the untrusted server."""
+    env_options = [argument for variable in _FORWARDED_VARIABLES for argument in ("--env", variable)]
+    return [*docker.command, "exec", "--interactive", *env_options, name, program]
+
+
+def engine_version() -> str:
+    """Return the version of the user's Docker engine, or an empty string if none responds."""
+    try:
+        result = docker_cli(os.environ).run("version", "--format", "{{.Server.Version}}")
+    except (FileNotFoundError, PreflightFailed):
+        return ""
+    return result.stdout.decode(errors="replace").strip() if result.status == 0 else ""
+
+
+def _require_engine(docker: DockerCli, major: int) -> None:
+    try:
+        result = docker.run("version", "--format", "{{.Server.Version}}")
+    except FileNotFoundError as error:
+        raise _unavailable_error(major, "the docker command was not found", "install Docker") from error
+    if result.status != 0:
+        raise _unavailable_error(
+            major,
+            f"the Docker engine is unreachable\n{process.tail(result.stderr)}",
+            "start a Docker engine that this user may use",
+        )
+
+
+def has_image(image: str) -> bool:
+    """Return whether the user's running Docker engine can start ``image`` without pulling it."""
+    return docker_cli(os.environ).run("image", "inspect", "--format", "{{.Id}}", image).status == 0
+
+
+def _require_image(docker: DockerCli, major: int, image: str, reporter: Reporter) -> None:
+    if has_image(image):
+        return
+    with reporter.task(f"pulling {image}"):
+        result = docker.run("pull", "--quiet", image, deadline=_PULL_SECONDS)
+        if result.status != 0:
+            reason = (
+                f"the image {image} is not in the Docker engine and cannot be pulled\n{process.tail(result.stderr)}"
+            )
+            raise _unavailable_error(major, reason, "set an image in postgresql.scratch_image")
+
+
+def _require_server(scratch: ScratchServer, image: str, running: subprocess.Popen[bytes], log: Path) -> None:
+    remedy = "set another image in postgresql.scratch_image"
+    try:
+        wait_until_ready(scratch.dsn("postgres"), running, log)
+    except DrkitError as error:
+        raise _unavailable_error(
+            scratch.major, f"a container of {image} failed to start it: {error.message}", remedy
+        ) from error
+    with scratch.dsn("postgres").connect() as connection:
+        actual_major = connection.info.server_version // 10000
+    if actual_major != scratch.major:
+        raise _unavailable_error(scratch.major, f"the image {image} has PostgreSQL {actual_major}", remedy)
+
+
+def _unavailable_error(major: int, reason: str, remedy: str) -> PreflightFailed:
+    return PreflightFailed(
+        f"a scratch PostgreSQL {major} is needed: its server programs are missing or have no sandbox, and {reason}",
+        f"install them (Debian: postgresql-{major}), add their directory to postgresql.bin_dirs, or {remedy}",
+    )
+
+
+def _stop_container(docker: DockerCli, name: str, running: subprocess.Popen[bytes]) -> None:
+    assert running.stdin is not None  # noqa: S101 - spawned with a pipe
+    try:
+        running.stdin.close()
+        with suppress(subprocess.TimeoutExpired):
+            running.wait(_STOP_SECONDS)
+    finally:
+        process.stop(running)
+        with suppress(PreflightFailed):
+            docker.run("rm", "--force", "--volumes", name)
+
+
+def _remove_orphans(docker: DockerCli, parent: Path) -> None:
+    """Remove the containers whose workspace under ``parent`` was removed because no process locked it."""
+    result = docker.run("ps", "--all", "--filter", f"label={_label(parent)}", "--format", "{{.Names}}")
+    for name in result.stdout.decode().split():
+        if not (parent / name).exists():
+            docker.run("rm", "--force", "--volumes", name)

@@ -1,0 +1,185 @@
+"""Start a scratch server: with local programs in a sandbox if possible, otherwise in a container.
+
+A dump contains code, such as functions in constraints, that runs as the server's superuser and can start programs. So
+drkit treats the server as hostile: it uses no path that the server can change, and sandboxes the clients too.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shlex
+import tempfile
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.state import workspace
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
+from drkit.sources.postgres.scratch import container, sandbox_command
+from drkit.sources.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+    from contextlib import AbstractContextManager
+
+    from drkit.common.config.sections import PostgresqlConfig
+    from drkit.common.progress import Reporter
+    from drkit.sources.postgres.scratch.sandbox_command import Sandbox
+    from drkit.sources.postgres.scratch.server import ScratchSeed
+
+
+_WITH_TIMESCALEDB = EmptySeed(
+    settings={
+        "shared_preload_libraries": "timescaledb",
+        "timescaledb.max_background_workers": "0",
+        "timescaledb.telemetry_level": "off",
+    }
+)
+_DICTIONARIES = Path("/var/cache/postgresql")
+_SYSTEM_TEMPORARY = (Path("/var/tmp"), Path("/tmp"))  # noqa: S108 - a workspace in it is private
+
+
+@contextmanager
+def start_local_server(
+    major: int,
+    bin_dir: Path,
+    bin_dirs: tuple[Path, ...],
+    parent: Path | None,
+    sandbox: Sandbox,
+    seed: ScratchSeed | EmptySeed = EMPTY,
+) -> Iterator[ScratchServer]:
+    """Start a sandboxed server from ``bin_dir``. Leaving the block deletes the server and its data.
+
+    Args:
+        bin_dirs: additional directories with client programs.
+        parent: the preferred location for the data, if the server's user can enter it.
+
+    Raises:
+        PreflightFailed: the server's user can enter no directory, or initdb failed.
+    """
+    bin_dir = bin_dir.resolve()
+    with workspace(_find_accessible_directory(parent, sandbox.user).resolve()) as root:
+        directory, sockets, dumps = _make_directories(root, sandbox.user)
+        log = root / "log"
+
+        def client(program: str) -> list[str]:
+            path = Path(programs.find_client(program, major, (bin_dir, *bin_dirs))).resolve()
+            return [*sandbox.prefix(read=[*_installation_dirs(path.parent), dumps], socket=sockets), str(path)]
+
+        argv = sandbox.prefix(read=[*_installation_dirs(bin_dir), _DICTIONARIES], write=[directory])
+        argv += _prepare_data(bin_dir, directory, sandbox.user, seed)
+        log.touch(mode=0o600)
+        with log.open("wb") as output:
+            running = process.spawn(argv, stdout=output, stderr=output)
+        try:
+            scratch = ScratchServer(major, directory, dumps, client)
+            if not isinstance(seed, EmptySeed):
+                yield seed.wait(scratch, sockets, running, log)
+                return
+            wait_until_ready(scratch.dsn("postgres"), running, log)
+            yield scratch.move_socket(sockets)
+        finally:
+            process.stop(running, grace_period=START_SECONDS)
+
+
+def _prepare_data(bin_dir: Path, directory: Path, user: str | None, seed: ScratchSeed | EmptySeed) -> list[str]:
+    """Create the server's files and return the command that starts it."""
+    data = directory / "data"
+    if isinstance(seed, EmptySeed):
+        _run_initdb(bin_dir, data, user)
+        return postgres_command(str(bin_dir / "postgres"), str(data), directory, seed.settings)
+    os.chown(directory, os.geteuid(), -1)  # no other process may change paths while drkit writes
+    script = seed.prepare(data, directory)
+    if user is not None:
+        uid = pwd.getpwnam(user).pw_uid
+        for path in (*directory.rglob("*"), directory):
+            os.chown(path, uid, -1)
+    return ["/bin/sh", "-c", f"PATH={shlex.quote(str(bin_dir))}:$PATH\n{script}"]
+
+
+def _make_directories(root: Path, user: str | None) -> tuple[Path, Path, Path]:
+    """Create the directories for the server, its socket and unpacked dumps, all closed to other local users."""
+    directory, sockets, dumps = root / "server", root / "socket", root / "dumps"
+    for path in (directory, sockets, dumps):
+        path.mkdir(mode=0o700)
+    if user is not None:
+        # drkit keeps owning the workspace, so that a later run may remove it.
+        root.chmod(0o711)
+        account = pwd.getpwnam(user)
+        os.chown(directory, account.pw_uid, -1)
+        os.chown(sockets, account.pw_uid, -1)
+        os.chown(dumps, -1, account.pw_gid)
+        dumps.chmod(0o750)
+    return directory, sockets, dumps
+
+
+def _installation_dirs(bin_dir: Path) -> list[Path]:
+    """Return PostgreSQL's own directories. Their parent may be a home directory."""
+    return [bin_dir, *(bin_dir.with_name(name) for name in ("lib", "lib64", "share"))]
+
+
+def _find_accessible_directory(parent: Path | None, user: str | None) -> Path:
+    if parent is not None:
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for candidate in [*([parent] if parent else []), Path(tempfile.gettempdir()), *_SYSTEM_TEMPORARY]:
+        if process.run(["test", "-x", str(candidate)], deadline=START_SECONDS, user=user).status == 0:
+            return candidate
+    raise PreflightFailed(
+        f"no directory for the scratch PostgreSQL that the user {user} can enter",
+        "set TMPDIR or staging to such a directory",
+    )
+
+
+def _run_initdb(bin_dir: Path, data: Path, user: str | None) -> None:
+    argv = initdb_command(str(bin_dir / "initdb"), str(data))
+    result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
+    if result.status != 0:
+        raise PreflightFailed(f"the scratch PostgreSQL could not be initialized\n{process.tail(result.stderr)}")
+
+
+def start_scratch_server(
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, seed: ScratchSeed | EmptySeed = EMPTY
+) -> AbstractContextManager[ScratchServer]:
+    """Start a scratch server in a sandbox if possible, else in a container. Leaving the block deletes it.
+
+    Args:
+        major: the exact major version, since a restore into another version would not verify this one.
+        parent: the staging directory, if configured.
+        seed: a base backup to recover, or the settings of an empty server.
+
+    Raises:
+        PreflightFailed: neither sandboxed programs nor a container are available for this version.
+    """
+    bin_dirs = tuple(config.bin_dirs)
+    bin_dir = programs.find_server_bin_dir(major, bin_dirs)
+    if bin_dir is not None:
+        try:
+            sandbox = sandbox_command.find_sandbox()
+            return start_local_server(major, bin_dir, bin_dirs, parent, sandbox, seed)
+        except PreflightFailed as error:
+            if not container.engine_version():
+                raise PreflightFailed(
+                    f"cannot start a scratch PostgreSQL: dumps can run code, and {error.message}", error.hint
+                ) from error
+    image = config.scratch_image_for(major)
+    return container.start_container_server(major, image, parent, reporter, seed)
+
+
+@contextmanager
+def start_for_extensions(
+    major: int, config: PostgresqlConfig, parent: Path | None, reporter: Reporter, extensions: Collection[str]
+) -> Iterator[ScratchServer]:
+    """Start an empty scratch server that preloads what these extensions need, if it is installed."""
+    with ExitStack() as stack:
+        seed = _WITH_TIMESCALEDB if "timescaledb" in extensions else EMPTY
+        try:
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter, seed))
+        except DrkitError:
+            if seed is EMPTY:
+                raise
+            scratch = stack.enter_context(start_scratch_server(major, config, parent, reporter))
+        yield scratch

@@ -1,0 +1,110 @@
+"""The settings that influence restored data: recorded at backup, and applied while a dump is loaded.
+
+Generated columns, index entries and materialized views are computed again by a restore. Each is computed with the
+settings that its owner had in the source database.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal
+from drkit.sources.postgres.system_catalog import parse_list_setting
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from drkit.common.source_details import SourceDetails
+    from drkit.sources.postgres.client.sql_session import SqlSession
+
+
+SourceSettings = dict[str, dict[str, str]]
+"""The database's settings under the key ``""``, and under each role's name those that the role overrides."""
+
+PARSER_SETTINGS = {
+    "array_nulls": "on",
+    "transform_null_equals": "off",
+    "quote_all_identifiers": "off",
+    "xmloption": "content",
+}
+"""The values that a dump's statements and rows need. Only the refresh of a view can have those of the source."""
+_RECORDED_SETTINGS = (
+    *PARSER_SETTINGS,
+    *("timezone", "timezone_abbreviations", "datestyle", "intervalstyle", "extra_float_digits", "bytea_output"),
+    *("xmlbinary", "lc_monetary", "lc_numeric", "lc_time", "default_text_search_config", "search_path"),
+)
+# Ordered by precedence: database, role, role in database.
+_OVERRIDES = """
+select coalesce(r.rolname, ''), s.setconfig from pg_db_role_setting s left join pg_roles r on r.oid = s.setrole
+ where s.setdatabase in (0, (select oid from pg_database where datname = current_database()))
+   and (s.setrole = 0 or s.setrole in (select relowner from pg_class))
+ order by s.setdatabase <> 0"""
+
+NEUTRAL_SETTINGS = {
+    "statement_timeout": "0",
+    "lock_timeout": "0",
+    "idle_in_transaction_session_timeout": "0",
+    "idle_session_timeout": "0",
+    "transaction_timeout": "0",
+    "default_transaction_read_only": "off",
+    "default_transaction_isolation": "read committed",
+    "array_nulls": "on",
+    "transform_null_equals": "off",
+    "constraint_exclusion": "partition",
+    "temp_file_limit": "-1",
+    "session_replication_role": "replica",  # no triggers or event triggers
+    "event_triggers": "off",  # not even those that are enabled ALWAYS; since PostgreSQL 17
+    "lc_messages": "C",
+}
+"""Overrides for the target's settings that could stop a load or change its meaning."""
+
+
+def read_source_settings(session: SqlSession) -> SourceSettings:
+    """Return the settings that new sessions get, including custom ones such as ``app.currency``."""
+    names = ", ".join(map(quote_literal, _RECORDED_SETTINGS))
+    rows = session.execute(f"select lower(name), reset_val from pg_settings where lower(name) in ({names})")  # noqa: S608 - constants
+    settings = {"": {str(name): str(value) for name, value in rows}}
+    for role, assignments in session.execute(_OVERRIDES):
+        for assignment in assignments:
+            name, _, value = assignment.partition("=")
+            if name.lower() in _RECORDED_SETTINGS or "." in name:
+                settings.setdefault(role, {})[name.lower()] = value
+    return settings
+
+
+def owner_settings(details: SourceDetails, *, owner: str, schema: str, parser: bool = False) -> dict[str, str]:
+    """Return the settings under which the expressions of an object are evaluated, from its dump's details.
+
+    Args:
+        parser: include the source's values of ``PARSER_SETTINGS``.
+    """
+    settings: SourceSettings = details.get("settings") or {"": details["session"]}  # absent from older backups
+    merged = {**settings.get("", {}), **settings.get(owner, {})}
+    path = [owner if name == "$user" else name for name in parse_list_setting(merged.get("search_path", ""))]
+    # Dumps do not qualify built-in names, so pg_catalog comes first. Applications often set their own schema, and
+    # those of extensions.
+    path = ["pg_catalog", *path, schema, *details.get("extensions", {}).get("schemas", ())]  # absent from older backups
+    return {
+        **{name: value for name, value in merged.items() if parser or name not in PARSER_SETTINGS},
+        "search_path": ", ".join(quote_identifier(name) for name in path if name),
+    }
+
+
+def set_statement(settings: Mapping[str, str], *, local: bool) -> str:
+    """Return a statement that applies the settings, except those that the server or the user's privileges reject.
+
+    Args:
+        local: apply them only until the end of the transaction.
+    """
+    blocks = "".join(
+        f"begin perform pg_catalog.set_config({quote_literal(name)}, {quote_literal(value)}, {local});"
+        " exception when others then null; end; "
+        for name, value in settings.items()
+    )
+    return f"do {quote_literal(f'begin {blocks}end')};\n"
+
+
+def neutralize_session(session: SqlSession) -> None:
+    """Apply ``NEUTRAL_SETTINGS`` to a session of a restore."""
+    session.execute("set statement_timeout = 0")
+    session.execute(set_statement(NEUTRAL_SETTINGS, local=False))

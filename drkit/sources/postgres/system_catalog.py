@@ -1,0 +1,473 @@
+"""Read a database's system catalog, and restore the database-level properties that pg_dump omits."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from drkit.common.disclosure.descriptor_details import public_details
+from drkit.sources.postgres.client.sql_session import StatementFailed, quote_identifier, quote_literal
+from drkit.sources.postgres.extensions import installed_versions
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from drkit.sources.postgres.client.sql_session import SqlSession
+
+
+HAS_PLANNED_CODE = """(
+    exists (select from pg_index where indrelid = c.oid and (indexprs is not null or indpred is not null))
+    or exists (select from pg_statistic_ext where stxrelid = c.oid))"""
+"""Whether planning a query on the relation ``c`` evaluates expressions of its owner."""
+
+# Ordinary tables and partitions that belong to no extension. Keep in step with pg_dump's selectDumpableTable.
+_TABLES = f"""
+with recursive container (item, oid) as materialized (
+    select typbasetype, oid from pg_type union all select typelem, oid from pg_type
+    union all select atttypid, reltype from pg_attribute join pg_class c on c.oid = attrelid where attnum > 0
+), unchecked_type (oid) as (
+    select unnest('{{xml,regclass,regtype,regproc,regprocedure,regnamespace,regrole}}'::regtype[])::oid
+    union select container.oid from container join unchecked_type on item = unchecked_type.oid where container.oid <> 0
+)
+select format('%I.%I', n.nspname, c.relname), c.oid::int8,
+       array(select attname::text from pg_attribute
+              where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = '' order by attnum),
+       array(select attname::text from pg_attribute where attrelid = c.oid and attgenerated <> '' order by attname),
+       exists (select from pg_inherits where inhrelid = c.oid),
+       array(select relid::text from pg_partition_ancestors(c.oid) where relid <> c.oid),
+       c.relpersistence = 'u' and pg_is_in_recovery(), {HAS_PLANNED_CODE},
+       array(select distinct a.attname::text from pg_inherits
+               join pg_attribute p on p.attrelid = inhparent and p.attnotnull
+               join pg_attribute a on a.attrelid = inhrelid and a.attname = p.attname and not a.attnotnull
+              where inhrelid = c.oid order by 1),
+       array(select attname::text from pg_attribute
+              where attrelid = c.oid and attgenerated = ''
+                and atttypid = any (array(table unchecked_type intersect select atttypid from pg_attribute)) order by 1)
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace
+ where c.relkind = 'r' and c.relpersistence <> 't'
+   and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and not exists (select from pg_depend d where d.classid = 'pg_class'::regclass and d.objid = c.oid and deptype = 'e')
+ order by c.relpages desc, 1
+"""  # noqa: S608 - constants
+
+_SEQUENCES = """
+select pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname), s.seqincrement, c.oid::int8
+  from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+  join pg_catalog.pg_sequence s on s.seqrelid = c.oid
+ where not s.seqcycle and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())
+   and n.nspname <> 'information_schema' and n.nspname !~ '^pg_'
+   and not exists (select from pg_catalog.pg_depend d
+                    where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+ order by 1
+"""
+
+# Objects outside the system schemas that no extension owns.
+_USER_OBJECTS = """
+with member as (select classid, objid from pg_catalog.pg_depend where deptype = 'e'),
+     space as (select oid, nspname from pg_catalog.pg_namespace
+                where nspname <> 'information_schema' and nspname !~ '^pg_')
+select * from (
+  select case c.relkind when 'S' then 'sequence' when 'v' then 'view' when 'm' then 'materialized view'
+                        when 'f' then 'foreign table' when 'c' then 'type' else 'table' end as kind,
+         pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(c.relname) as name
+    from pg_catalog.pg_class c join space s on s.oid = c.relnamespace
+   where c.relkind in ('r', 'p', 'S', 'v', 'm', 'f', 'c')
+     and ('pg_catalog.pg_class'::regclass, c.oid) not in (select classid, objid from member)
+     and ('pg_catalog.pg_type'::regclass, c.reltype) not in (select classid, objid from member)
+  union all
+  select 'function', pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(p.proname)
+    from pg_catalog.pg_proc p join space s on s.oid = p.pronamespace
+   where ('pg_catalog.pg_proc'::regclass, p.oid) not in (select classid, objid from member)
+  union all
+  select 'type', pg_catalog.quote_ident(s.nspname) || '.' || pg_catalog.quote_ident(t.typname)
+    from pg_catalog.pg_type t join space s on s.oid = t.typnamespace
+   where t.typtype in ('e', 'd', 'r')
+     and ('pg_catalog.pg_type'::regclass, t.oid) not in (select classid, objid from member)
+  union all
+  select 'schema', pg_catalog.quote_ident(s.nspname) from space s
+   where s.nspname <> 'public' and s.oid not in (select extnamespace from pg_catalog.pg_extension)
+     and ('pg_catalog.pg_namespace'::regclass, s.oid) not in (select classid, objid from member)
+  union all
+  select 'large object', oid::text from pg_catalog.pg_largeobject_metadata
+) as found order by 1, 2
+"""
+
+# Only a superuser sees the options of other roles' user mappings, and pg_dump skips subscriptions for other users.
+_UNDUMPED_OBJECTS = """
+select pg_describe_object(classid, objid, 0) || ' (in a system schema)' from pg_depend d
+ where refclassid = 'pg_namespace'::regclass and refobjid = 'information_schema'::regnamespace and objid > 16383
+   and deptype = 'n' and not exists (select from pg_depend where (classid, objid, deptype) = (d.classid, d.objid, 'e'))
+union select pg_describe_object(tableoid, oid, 0) || ' (in a system schema)' from (
+        select tableoid, oid from pg_proc where oid > 16383 and pronamespace = 'pg_catalog'::regnamespace
+        union all select tableoid, oid from pg_operator where oid > 16383 and oprnamespace = 'pg_catalog'::regnamespace
+       ) as o where not exists (
+           select from pg_depend where classid = o.tableoid and objid = o.oid and deptype in ('e', 'i'))
+union select format('the options of user mapping %I on server %I (hidden from this role)', usename, srvname)
+  from pg_user_mappings where umoptions is null and not current_setting('is_superuser')::bool
+union select format('subscription %I (needs a superuser)', subname) from pg_subscription
+  join pg_database d on d.oid = subdbid where datname = current_database() and not current_setting('is_superuser')::bool
+ order by 1"""
+
+Properties = dict[str, Any]
+"""The result of ``read_properties``."""
+
+READ_ONLY = "default_transaction_read_only"
+FINAL_SETTINGS = {f"{READ_ONLY}=tRUe": "", f"{READ_ONLY}=TRuE": f"{READ_ONLY}=off"}
+"""The spellings that ``drkit backup --final`` uses, and the setting of the user that each has replaced."""
+_LOCALE_PROVIDERS = {"i": "icu", "b": "builtin"}
+_DEFAULT_GRANTS = [[None, "CONNECT", False], [None, "TEMPORARY", False]]
+_LIST_SETTINGS = frozenset(
+    {
+        "search_path",
+        "temp_tablespaces",
+        "session_preload_libraries",
+        "local_preload_libraries",
+        "unix_socket_directories",
+    }
+)
+"""Settings whose value is a list of names (PostgreSQL, GUC_LIST_QUOTE)."""
+_LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")*)"|([^",]+))\s*(?:,|$)')
+_ALTERABLE_PROPERTIES = ("is_template", "connection_limit", "comment", "privileges", "settings")
+
+
+class CatalogTable(NamedTuple):
+    """A table whose rows belong in a dump."""
+
+    name: str
+    """Qualified and quoted."""
+    oid: int
+    columns: list[str]
+    """Without generated columns."""
+    generated: list[str]
+    inherits: bool
+    partition_of: list[str]
+    """The partitioned tables above this one. The root is last."""
+    unlogged_on_standby: bool
+    has_planned_code: bool
+    nullable: list[str]
+    """The columns that allow nulls although a parent's do not. pg_dump leaves that out."""
+    unchecked: list[str]
+    """The columns that checksums leave out, because a correct restore can change their text.
+
+    Each output of an XML value drops one leading newline, and the OID of a dropped object may be in use on the target.
+    """
+
+
+@dataclass(frozen=True)
+class ServerFacts:
+    """Facts about a server and one of its databases."""
+
+    version: str
+    major: int
+    encoding: str
+    disk_bytes: int
+    """The size of the database on disk."""
+    extensions: dict[str, str]
+    identity: str
+    """The system identifier, or empty if the user may not read it."""
+    clock_offset_seconds: float
+    """The server's clock minus the local clock."""
+
+
+def read_server_facts(session: SqlSession, now: float) -> ServerFacts:
+    """Query the server's facts outside a transaction. ``now`` is the local Unix time."""
+    ((server_version, major, encoding, server_time, disk_bytes),) = session.execute(
+        """select current_setting('server_version'), current_setting('server_version_num')::int / 10000,
+                  pg_catalog.pg_encoding_to_char(encoding),
+                  extract(epoch from clock_timestamp())::float8, pg_catalog.pg_database_size(oid)
+             from pg_catalog.pg_database where datname = current_database()"""
+    )
+    return ServerFacts(
+        version=str(server_version).split()[0],
+        major=int(major),
+        encoding=str(encoding),
+        disk_bytes=int(disk_bytes),
+        extensions=installed_versions(session),
+        identity=_system_identifier(session),
+        clock_offset_seconds=float(server_time) - now,
+    )
+
+
+def read_output_settings(session: SqlSession) -> dict[str, str]:
+    """Return the settings that affect a dump's text and that pg_dump does not set itself."""
+    names = ("bytea_output", "xmlbinary", "lc_monetary")
+    (row,) = session.execute("select " + ", ".join(f"current_setting('{name}')" for name in names))
+    return dict(zip(names, map(str, row), strict=True))
+
+
+def current_role(session: SqlSession) -> str:
+    """Return the role whose privileges the session uses, as ``SET ROLE`` takes it: ``none`` for the user's own."""
+    ((role,),) = session.execute("select pg_catalog.current_setting('role')")
+    return str(role)
+
+
+def find_table(session: SqlSession, name: str) -> str | None:
+    """Return the qualified name of the table that applications get for ``name``, through their search path."""
+    session.execute("begin")
+    session.execute("set local search_path to default")
+    ((oid,),) = session.execute(f"select pg_catalog.to_regclass({quote_literal(name)})::pg_catalog.oid")
+    session.execute("rollback")
+    query = f"select oid::regclass::text from pg_class where relkind in ('r', 'p') and oid = {int(oid or 0)}"  # noqa: S608 - a number
+    row = session.execute(query).fetchone()
+    return None if row is None else str(row[0])
+
+
+def _system_identifier(session: SqlSession) -> str:
+    try:
+        row = session.execute("select system_identifier::text from pg_catalog.pg_control_system()").fetchone()
+    except StatementFailed:
+        return ""
+    return str(row and row[0])
+
+
+def list_tables(session: SqlSession) -> list[CatalogTable]:
+    """Return all dumped tables, largest first. The session must have an empty search path."""
+    return [CatalogTable(*row) for row in session.execute(_TABLES)]
+
+
+def server_major(session: SqlSession) -> int:
+    """Return the server's major version."""
+    ((major,),) = session.execute("select current_setting('server_version_num')::int / 10000")
+    return int(major)
+
+
+def count_free_connections(session: SqlSession) -> int:
+    """Return how many more sessions the limits of the server, the database and the role allow."""
+    ((free,),) = session.execute(
+        """with client as (select usesysid, datid from pg_stat_activity where usesysid > 0 and datid > 0)
+           select least(current_setting('max_connections')::int - (select count(*) from client)
+                        - case when rolsuper then 0 else current_setting('superuser_reserved_connections')::int end,
+                        case when not rolsuper then least(
+                            nullif(rolconnlimit, -1) - (select count(*) from client where usesysid = r.oid),
+                            nullif(datconnlimit, -1) - (select count(*) from client where datid = d.oid)) end)
+             from pg_roles r, pg_database d where rolname = session_user and datname = current_database()"""
+    )
+    return int(free)
+
+
+def is_replay_paused(session: SqlSession) -> bool:
+    """Return whether the server is a standby with paused WAL replay."""
+    row = session.execute(
+        """select case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_is_wal_replay_paused() else false end"""
+    ).fetchone()
+    return bool(row and row[0])
+
+
+def list_rewritten_tables(session: SqlSession) -> list[str]:
+    """Return the tables that were truncated or rewritten after the session's snapshot.
+
+    Such tables appear empty in the snapshot (PostgreSQL, "Concurrency Control", "Caveats").
+    """
+    rows = session.execute(
+        """select oid::pg_catalog.regclass::text from pg_catalog.pg_class
+            where relkind = 'r' and relfilenode <> 0 and relfilenode <> pg_catalog.pg_relation_filenode(oid)
+            order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def list_sequences(session: SqlSession) -> list[tuple[str, int, int]]:
+    """Return the quoted name, increment and OID of all dumped sequences that do not cycle."""
+    return [(str(name), int(step), int(oid)) for name, step, oid in session.execute(_SEQUENCES)]
+
+
+def list_user_objects(session: SqlSession) -> list[tuple[str, str]]:
+    """Return the kind and quoted name of every object that an empty database would not have."""
+    return [(str(kind), str(name)) for kind, name in session.execute(_USER_OBJECTS)]
+
+
+def list_undumped_objects(session: SqlSession) -> list[str]:
+    """Describe the user's objects that pg_dump leaves out without an error."""
+    return [str(description) for (description,) in session.execute(_UNDUMPED_OBJECTS)]
+
+
+def list_required_roles(session: SqlSession) -> list[str]:
+    """Return the roles in the database's ownerships, privileges and policies, and their members.
+
+    A login role may have all its privileges through membership, also in a group that is a member of a predefined role
+    such as ``pg_read_all_data``. The bootstrap superuser is always included, because PostgreSQL records no
+    dependencies on it. If a column can hold roles, all are included.
+    """
+    rows = session.execute(
+        """with recursive needed (oid) as (
+               select oid from pg_catalog.pg_roles where oid = 10
+               union select r.oid from pg_catalog.pg_shdepend d join pg_catalog.pg_roles r on r.oid = d.refobjid
+                where d.refclassid = 'pg_catalog.pg_authid'::regclass and r.rolname !~ '^pg_'
+                  and (d.dbid = (select oid from pg_catalog.pg_database where datname = current_database())
+                       or d.classid = 'pg_catalog.pg_database'::regclass
+                          and d.objid = (select oid from pg_catalog.pg_database where datname = current_database()))
+               union select oid from pg_catalog.pg_roles where rolname !~ '^pg_' and exists (
+                   select from pg_catalog.pg_attribute
+                    where attrelid > 16383 and atttypid = any ('{regrole,regrole[],aclitem,aclitem[]}'::regtype[]))
+               union select setrole from pg_catalog.pg_db_role_setting s join pg_catalog.pg_database d
+                   on d.oid = s.setdatabase where datname = current_database()
+               union select m.member from pg_catalog.pg_auth_members m join needed on m.roleid = needed.oid
+           ), parent (oid) as (
+               select oid from needed
+               union select m.roleid from pg_catalog.pg_auth_members m join parent on m.member = parent.oid
+           ), privileged (oid) as (
+               select oid from pg_catalog.pg_roles where rolname ~ '^pg_'
+               union select m.member from pg_catalog.pg_auth_members m join privileged on m.roleid = privileged.oid
+           )
+           select rolname from pg_catalog.pg_roles where rolname !~ '^pg_'
+              and oid in (table needed union (table parent intersect table privileged)) order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def list_owners(session: SqlSession) -> list[str]:
+    """Return the roles that own objects in the database, except the bootstrap superuser."""
+    # pg_shdepend omits predefined roles, so the catalogs of objects that can hold code are read too.
+    rows = session.execute(
+        """select distinct coalesce(nullif(pg_get_userbyid(id), 'pg_database_owner'), pg_get_userbyid(datdba))
+             from pg_database d, lateral (
+                  select refobjid from pg_shdepend where dbid = d.oid and deptype = 'o'
+                  union select typowner from pg_type union select proowner from pg_proc
+                  union select oprowner from pg_operator) as owners (id)
+            where datname = current_database() and id <> 10 order by 1"""
+    )
+    return [str(name) for (name,) in rows]
+
+
+def read_properties(session: SqlSession) -> Properties:
+    """Return the current database's properties. Uses JSON because the catalog's columns vary by version."""
+    ((catalog, owner, comment, tablespace),) = session.execute(
+        """select to_jsonb(d), pg_catalog.pg_get_userbyid(d.datdba),
+                  pg_catalog.shobj_description(d.oid, 'pg_database'), t.spcname
+             from pg_catalog.pg_database d join pg_catalog.pg_tablespace t on t.oid = d.dattablespace
+            where d.datname = current_database()"""
+    )
+    privileges = session.execute(
+        """select case a.grantee when 0 then null else pg_catalog.pg_get_userbyid(a.grantee) end,
+                  a.privilege_type, a.is_grantable
+             from pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) a
+            where d.datname = current_database() and a.grantee <> d.datdba order by 1 nulls first, 2"""
+    ).fetchall()
+    grants = [list(grant) for grant in privileges]
+    settings = session.execute(
+        """select r.rolname, s.setconfig from pg_catalog.pg_db_role_setting s
+             join pg_catalog.pg_database d on d.oid = s.setdatabase
+             left join pg_catalog.pg_roles r on r.oid = s.setrole
+            where d.datname = current_database() order by 1 nulls first"""
+    ).fetchall()
+    return {
+        "owner": owner,
+        "provider": _LOCALE_PROVIDERS.get(catalog.get("datlocprovider", "c"), "libc"),
+        "collate": catalog["datcollate"],
+        "ctype": catalog["datctype"],
+        "locale": catalog.get("datlocale") or catalog.get("daticulocale") or "",
+        "icu_rules": catalog.get("daticurules") or "",
+        "tablespace": tablespace,
+        "is_template": catalog["datistemplate"],
+        "connection_limit": catalog["datconnlimit"],
+        "comment": comment,
+        # None means PostgreSQL's defaults; an empty list means that all privileges were revoked.
+        "privileges": None if catalog["datacl"] is None or grants == _DEFAULT_GRANTS else grants,
+        "settings": [[role, own] for role, values in settings if (own := _before_final_backup(values))],
+    }
+
+
+def _before_final_backup(settings: list[str]) -> list[str]:
+    return sorted({FINAL_SETTINGS.get(setting, setting) for setting in settings} - {""})
+
+
+def create_database_statement(name: str, encoding: str, original: Mapping[str, Any]) -> str:
+    """Return a ``CREATE DATABASE`` statement with the original encoding and locale."""
+    statement = (
+        f"create database {quote_identifier(name)} template template0 encoding {quote_literal(encoding)}"
+        f" lc_collate {quote_literal(original['collate'])} lc_ctype {quote_literal(original['ctype'])}"
+    )
+    provider = original["provider"]
+    if provider != "libc" and original["locale"]:
+        statement += f" locale_provider {provider} {provider}_locale {quote_literal(original['locale'])}"
+    if original.get("icu_rules"):
+        statement += f" icu_rules {quote_literal(original['icu_rules'])}"
+    return statement
+
+
+def property_statements(
+    name: str, original: Mapping[str, Any], current: Mapping[str, Any], *, resumed: bool = False
+) -> list[str]:
+    """Return the statements that restore the original properties, except those already set in the target.
+
+    Args:
+        resumed: treat a subset of the original properties as the work of an interrupted attempt, and complete it.
+    """
+    database = quote_identifier(name)
+    queries = []
+    if original["connection_limit"] != -1 and current["connection_limit"] == -1:
+        queries.append(f"alter database {database} connection limit {quote_literal(original['connection_limit'])}")
+    if original.get("is_template") and not current["is_template"]:
+        queries.append(f"alter database {database} is_template true")
+    if original["comment"] and not current["comment"]:
+        queries.append(f"comment on database {database} is {quote_literal(original['comment'])}")
+    grants, existing = original["privileges"], current["privileges"]
+    if grants is not None and (existing is None or (resumed and all(grant in grants for grant in existing))):
+        queries.append(f"revoke all on database {database} from public")
+        queries += [_grant_statement(database, *grant) for grant in grants]
+    if not current["settings"] or (resumed and _setting_pairs(current) <= _setting_pairs(original)):
+        for role, values in original["settings"]:
+            queries += [_setting_statement(database, role, value) for value in values]
+    return queries
+
+
+def _setting_pairs(properties: Mapping[str, Any]) -> set[tuple[str | None, str]]:
+    return {(role, value) for role, values in properties["settings"] for value in values}
+
+
+def _grant_statement(database: str, grantee: str | None, privilege: str, grantable: bool) -> str:  # noqa: FBT001 - a row
+    recipient = "public" if grantee is None else quote_identifier(grantee)
+    keywords = {"CONNECT": "connect", "CREATE": "create", "TEMPORARY": "temporary"}
+    return f"grant {keywords[privilege]} on database {database} to {recipient}" + (
+        " with grant option" if grantable else ""
+    )
+
+
+def _setting_statement(database: str, role: str | None, value: str) -> str:
+    key, _, text = value.partition("=")
+    items = parse_list_setting(text) if key in _LIST_SETTINGS else [text]
+    # Custom settings of extensions and applications have dotted names.
+    quoted_key = ".".join(map(quote_identifier, key.split(".")))
+    prefix = (
+        f"alter database {database}" if role is None else f"alter role {quote_identifier(role)} in database {database}"
+    )
+    statement = f"{prefix} set {quoted_key} to {', '.join(map(quote_literal, items))}"
+    if key not in ("session_preload_libraries", "local_preload_libraries"):
+        return statement
+    if key == "local_preload_libraries":  # any owner can set it, so a superuser must not load from another directory
+        items = [f"$libdir/plugins/{item.rpartition('/')[2]}" for item in items if item]
+    return if_libraries_load(items, statement)
+
+
+def if_libraries_load(libraries: Iterable[str], statement: str) -> str:
+    """Return a statement that runs another one only if the libraries can be loaded, or if the user may not try that.
+
+    PostgreSQL accepts any library in a setting, and then refuses every connection if one is missing.
+    """
+    loads = "".join(f"load {quote_literal(library)}; " for library in libraries if library)
+    body = f"begin begin {loads}exception when insufficient_privilege then null; end; {statement}; end"
+    return f"do {quote_literal(body)}"
+
+
+def parse_list_setting(text: str) -> list[str]:
+    """Return the unquoted names in a list setting. As in PostgreSQL, an empty list is one empty name."""
+    names = [quoted.replace('""', '"') if quoted else plain.strip() for quoted, plain in _LIST_ITEM.findall(text)]
+    return names or [""]
+
+
+def diff_properties(original: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """Describe the properties of a restored database that differ from the original."""
+    compared = ("owner", "provider", "collate", "ctype", "locale", "icu_rules", "tablespace", *_ALTERABLE_PROPERTIES)
+    changed = [name for name in compared if name in original and original[name] != current[name]]
+    public = public_details({"properties": original})["properties"]
+    differences = [
+        f"{name} is {current[name]!r}, was {original[name]!r}" if name in public else f"{name} differs"
+        for name in changed
+        if name != "settings"
+    ]
+    if "settings" in changed:
+        pairs = _setting_pairs(original) ^ _setting_pairs(current)
+        names = {value.partition("=")[0] + (f" of role {role}" if role else "") for role, value in pairs}
+        differences.append(f"these settings differ: {', '.join(sorted(names))}")
+    return differences

@@ -1,0 +1,1 @@
+"""Continuous archiving of the write-ahead log, and recovery from it."""

@@ -1,0 +1,117 @@
+"""The status and retention of continuous archiving."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from drkit.common.clock import format_timestamp
+from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
+from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
+from drkit.sources.postgres.wal import wal_archive
+from drkit.sources.postgres.wal.wal_archiver import WalSpool
+from drkit.vault.points import archive_names
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+    from datetime import datetime
+
+    from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
+
+
+MAX_LAG_SECONDS = 300
+
+
+@dataclass(frozen=True, kw_only=True)
+class ContinuousStatus:
+    """The periods to which a source can be recovered (RFC 3339, UTC), and the seconds since the last one ended."""
+
+    source: str
+    periods: tuple[tuple[str, str], ...] = ()
+    lag_seconds: int | None = None
+    problem: str = ""
+
+
+def streams_with_source(listing: WalListing, source: str) -> list[str]:
+    """Return the streams that have a source or a prefix of sources, the most recently active one first."""
+    records = [record for records in listing.streams.values() for record in records]
+    records.sort(key=lambda record: record.created, reverse=True)
+    streams = (record.stream for record in records if any(source_matches(name, source) for name in record.databases))
+    return list(dict.fromkeys(streams))
+
+
+def continuous_status(archive: WalArchive, now: datetime) -> tuple[ContinuousStatus, ...]:
+    """Return the status of each source with ``continuous: true``."""
+    sources = [source for entry in archive.config.wal_databases for source in source_names(entry)]
+    if not sources:
+        return ()
+    try:
+        listing, damage = archive.audit(now)
+    except DrkitError as error:
+        return tuple(ContinuousStatus(source=source, problem=error.message) for source in sources)
+    statuses = []
+    for source in sources:
+        stream = next(iter(streams_with_source(listing, source)), source.removeprefix("database/"))
+        windows = wal_archive.recovery_windows(listing.streams.get(stream, []))
+        lag = min((max(0, round((now - window.end).total_seconds())) for window in windows), default=None)
+        problems = [text for name, text in damage.items() if name in listing.untrusted or text.startswith(f"{stream}:")]
+        attempt, is_behind = WalSpool(archive, stream).status(), lag is None or lag > MAX_LAG_SECONDS
+        if is_behind:
+            problems.append("there is no base backup yet" if lag is None else f"the archived WAL is {lag} s behind")
+        if is_behind or "slot" in attempt:
+            problems.append(attempt.get("error", ""))
+        periods, problem = (
+            tuple(wal_archive.recoverable_periods(windows)),
+            "; ".join(filter(None, dict.fromkeys(problems))),
+        )
+        statuses.append(ContinuousStatus(source=source, periods=periods, lag_seconds=lag, problem=problem))
+    return tuple(statuses)
+
+
+def plan_pruning(
+    archive: WalArchive, now: datetime, accepted: Collection[str], *, update_state: bool
+) -> dict[str, list[str]]:
+    """Return the expired archives by vault, in the order in which to delete them.
+
+    Args:
+        accepted: the values of ``--accept-missing``.
+        update_state: record the recovery periods and the accepted losses in the state directory.
+
+    Raises:
+        VerificationFailed: archives are missing or forged, and ``wal`` is not in ``accepted``.
+    """
+    listing, damage = archive.audit(now)
+    if damage and WAL not in accepted:
+        raise VerificationFailed(
+            "\n  ".join(["the WAL archive is damaged; nothing was removed", *dict.fromkeys(damage.values())]),
+            f"drkit runbook archives-missing; if you know the cause: drkit prune --accept-missing {WAL}",
+        )
+    cutoff = format_timestamp(now - timedelta(days=archive.days))
+    expired = []
+    for records in listing.streams.values():
+        expired += wal_archive.expired_records(records, archive.days, now)
+        if update_state:
+            archive.record_windows(wal_archive.recovery_windows(records))
+    if update_state and damage:
+        archive.accept(damage)
+    # Incremental backups first, then full ones, then their WAL: an interruption leaves no record without its data.
+    expired.sort(key=lambda item: (item.base is None, not (item.base and item.base.parent)))
+    plan = {WAL: [item.name for item in expired]}
+    records = [item for records in listing.streams.values() for item in records]
+    needed = {item.base.archive for item in records if item.base and item.name not in plan[WAL]}
+    # Also finds the base backups of interrupted runs. An untrusted record may refer to any of them.
+    for vault in () if listing.untrusted else archive.config.vaults_for_group(DATABASES):
+        plan[vault] = [
+            name for name, created in _base_archives(archive, vault) if name not in needed and created < cutoff
+        ]
+    return plan
+
+
+def _base_archives(archive: WalArchive, vault: str) -> Iterator[tuple[str, str]]:
+    prefix = archive.prefix("base")
+    with suppress(NoRepository):
+        for item in archive.vaults[vault].archives():
+            if item.name.startswith(prefix) and (created := archive_names.point_time(item.name.removeprefix(prefix))):
+                yield item.name, format_timestamp(created)

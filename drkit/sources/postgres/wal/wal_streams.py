@@ -1,0 +1,198 @@
+"""The servers that are archived continuously, and the replication connection to their current primary.
+
+For CloudNativePG, a loopback port is relayed through ``pods/exec``, which backups need anyway. TLS runs from end to
+end, and drkit logs in as ``streaming_replica`` with the operator's client certificate, so the Cluster needs no change.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import re
+import select
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from drkit.cluster import cnpg
+from drkit.cluster.kube import fields
+from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.common import state
+from drkit.common.config.sections import CnpgDatabase, DsnDatabase
+from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
+from drkit.sources.from_config import read_dsn
+from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.wal.replication import WalPrimary
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from drkit.cluster.kube.api import KubeClient, Object
+    from drkit.common.config.model import Config
+    from drkit.common.config.sections import Database
+    from drkit.sources.postgres.client.sql_session import SqlSession
+
+
+_RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"
+_IMAGE = re.compile(r"\w[\w./:@-]{0,500}")
+_BLOCK = 256 * 1024
+_WATCH_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class WalStream:
+    """One server and its entries under ``databases``. The first entry gives the name and the connection."""
+
+    config: Config
+    entries: tuple[Database, ...]
+
+    @property
+    def name(self) -> str:
+        first = self.entries[0]
+        return first.cnpg if isinstance(first, CnpgDatabase) else first.name
+
+    @cached_property
+    def _kube(self) -> KubeClient | None:
+        from drkit.cluster.kube.connect import connect_cluster  # noqa: PLC0415 - slow import
+
+        return connect_cluster(self.config.cluster)
+
+    @contextmanager
+    def connect(self) -> Iterator[WalPrimary]:
+        """Yield the current primary."""
+        first, bin_dirs = self.entries[0], tuple(self.config.postgresql.bin_dirs)
+        slot = "drkit_" + hashlib.sha256(f"{self.config.cluster.name}/{self.name}".encode()).hexdigest()[:12]
+        if isinstance(first, DsnDatabase):
+            yield WalPrimary(dsn=read_dsn(first, "databases"), label=self.name, slot=slot, bin_dirs=bin_dirs)
+            return
+        with cnpg_primary(self._kube, self.config, first.cnpg, slot) as primary:
+            yield primary
+
+    def databases(self, session: SqlSession) -> dict[str, str]:
+        """Return the database name for each source name."""
+        sources = {}
+        for entry in self.entries:
+            if isinstance(entry, DsnDatabase):
+                sources[f"database/{entry.name}"] = read_dsn(entry, "databases").database
+            else:
+                names = entry.databases or [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+                sources |= {f"database/{entry.cnpg}/{name}": name for name in names}
+        return sources
+
+
+def configured_streams(config: Config) -> list[WalStream]:
+    """Return one stream for each server with ``continuous: true``."""
+    servers: dict[object, list[Database]] = {}
+    for entry in config.wal_databases:
+        if isinstance(entry, CnpgDatabase):
+            servers[entry.cnpg] = [entry]
+        else:
+            servers.setdefault(read_dsn(entry, "databases").server_address, []).append(entry)
+    return [WalStream(config, tuple(entries)) for entries in servers.values()]
+
+
+@contextmanager
+def cnpg_primary(kube: KubeClient | None, config: Config, name: str, slot: str) -> Iterator[WalPrimary]:
+    """Yield the primary of the Cluster ``NAMESPACE/NAME``. Its connections are closed when it is replaced."""
+    cluster = cnpg.PostgresCluster(*name.split("/"))
+    if kube is None:
+        raise ConfigurationError(f"{name}: cluster.kubeconfig is missing", "add cluster: {kubeconfig: …}")
+    with state.workspace(state.state_dir() / "certificates") as directory:
+        instance = cnpg.current_primary(kube, cluster)
+        if isinstance(instance, str):
+            raise SourceFailed(f"{cluster}: {instance}", transient=True)
+        manifest = kube.get(f"{cnpg.ROOT}/namespaces/{cluster.namespace}/clusters/{cluster.name}")
+        login = {"user": "streaming_replica", "dbname": "postgres", "sslmode": "verify-ca", "gssencmode": "disable"}
+        login |= _write_certificates(kube, cluster, manifest, directory)
+        image = fields.text(manifest, "status", "image") or fields.text(manifest, "spec", "imageName")
+        with _tunnel(kube, instance) as port:
+            yield WalPrimary(
+                # With a password of its own, libpq cannot give the server one from ~/.pgpass or PGPASSWORD.
+                dsn=Dsn({**login, "host": "127.0.0.1", "port": str(port)}, "unused"),
+                label=name,
+                slot=slot,
+                bin_dirs=tuple(config.postgresql.bin_dirs),
+                image=image if _IMAGE.fullmatch(image) else "",
+                volume_bytes=cnpg.volume_bytes(manifest, "walStorage") or cnpg.volume_bytes(manifest),
+                free_bytes=partial(free_wal_bytes, PodDatabase(kube, cluster.namespace, instance.pod, "postgres")),
+            )
+
+
+def free_wal_bytes(pod: PodDatabase) -> int | None:
+    """Return the free space for WAL in a pod, or None if the pod does not report it."""
+    try:
+        return pod.free_bytes("/pg_wal/")
+    except DrkitError:
+        return None
+
+
+def _write_certificates(
+    kube: KubeClient, cluster: cnpg.PostgresCluster, manifest: Object, directory: Path
+) -> dict[str, str]:
+    files = {}
+    for option, field, suffix, key in (
+        ("sslrootcert", "serverCASecret", "ca", "ca.crt"),
+        ("sslcert", "replicationTLSSecret", "replication", "tls.crt"),
+        ("sslkey", "replicationTLSSecret", "replication", "tls.key"),
+    ):
+        name = fields.text(manifest, "spec", "certificates", field) or f"{cluster.name}-{suffix}"
+        secret = kube.get(f"/api/v1/namespaces/{cluster.namespace}/secrets/{quote(name, safe='')}")
+        state.write_durably(
+            directory / key, base64.b64decode(fields.text(secret, "data", key)).decode(errors="replace")
+        )
+        files[option] = str(directory / key)
+    return files
+
+
+@contextmanager
+def _tunnel(kube: KubeClient, instance: cnpg.PostgresInstance) -> Iterator[int]:
+    closed = threading.Event()
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = listener.accept()
+                threading.Thread(target=_relay, args=(kube, instance, client, closed), daemon=True).start()
+
+    def watch() -> None:
+        # A node that lost power closes no connection, and an isolated primary keeps answering.
+        while not closed.wait(_WATCH_SECONDS):
+            try:
+                if not cnpg.is_still_running(kube, instance):
+                    closed.set()
+            except DrkitError:  # the tunnel leads through the API server
+                closed.set()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for work in (accept, watch):
+            threading.Thread(target=work, daemon=True).start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            closed.set()
+            listener.shutdown(socket.SHUT_RDWR)
+
+
+def _relay(kube: KubeClient, instance: cnpg.PostgresInstance, client: socket.socket, closed: threading.Event) -> None:
+    argv = terminate_on_eof(["bash", "-c", _RELAY_SCRIPT])
+    with (
+        client,
+        suppress(DrkitError, OSError),  # libpq reports the closed connection
+        kube.execute(instance.cluster.namespace, instance.pod, cnpg.CONTAINER, argv, stdin=True) as remote,
+    ):
+        while not closed.is_set():
+            for ready in select.select([client.fileno(), remote.fileno()], [], [], 1.0)[0]:
+                if not (block := os.read(ready, _BLOCK)):
+                    return
+                if ready == client.fileno():
+                    remote.write(block)
+                else:
+                    client.sendall(block)

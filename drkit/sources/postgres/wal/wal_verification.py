@@ -1,0 +1,224 @@
+"""Verification of the archived WAL: signatures, continuity, checksums, and two recoveries.
+
+The first recovery goes to a random time. It must end between the signed marks around that time, and have the commits
+that the primary reported at the earlier mark. Its tables must be readable, and agree with their indexes.
+
+The second goes to the time of a random dump, because only then are the rows known.
+A dump's fingerprint is an independent record of the rows at one instant. A recovery to that instant has all commits
+that the dump saw. On a busy server it may have a few more, because a commit gets its timestamp before it becomes
+visible. The tables that such commits may have changed are found in the row headers, and are not compared.
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from drkit.common.clock import format_timestamp_ms
+from drkit.common.errors import NoSuchPoint
+from drkit.sources.postgres import fingerprints
+from drkit.sources.postgres.client.database_access import PsycopgSession
+from drkit.sources.postgres.client.sql_session import StatementFailed, try_statement
+from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
+from drkit.sources.postgres.source_settings import neutralize_session, set_statement
+from drkit.sources.postgres.wal import wal_archive
+from drkit.sources.postgres.wal.wal_recovery import recover
+from drkit.vault.points import signing
+from drkit.vault.points.catalog import open_descriptor
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from drkit.backup.verify_results import VerifyResults
+    from drkit.common.source_details import SourceDetails
+    from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession
+    from drkit.sources.postgres.wal.replication import WalMark
+    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
+    from drkit.vault.points.catalog import Catalog
+
+
+_DAY = timedelta(days=1)
+_BLOCK = 256 * 1024
+_CORRUPTION = ("XX001", "XX002")
+_TABLES = "select oid::regclass::text from pg_class c where relkind = 'r'"
+_FIRST_COMMIT = """select min(xid) from generate_series({xmin}, txid_current() - 1) as xid
+ where txid_status(xid) = 'committed' """
+# 4224 and 4096 select the rows that a member of a multixact has updated (htup_details.h).
+_CHANGED_SINCE = """ and (age(c.xmin) between 0 and {age} or exists (
+  select from generate_series(0, (pg_relation_size(c.oid) / current_setting('block_size')::int)::int - 1) as page,
+              heap_page_items(get_raw_page(c.oid::regclass::text, page))
+   where age(t_xmin) between 0 and {age} or age(t_xmax) between 0 and {age} or t_infomask & 4224 = 4096))"""
+_COMMITS = """select count(*) filter (where status = 'committed'), count(*) filter (where status is null)
+  from generate_series({first}, least({last}, txid_current())) as xid, txid_status(xid) as status"""
+# Other indexes depend on this machine's collations and libraries, or on functions of the database.
+_PLAIN_INDEXES = """
+select indexrelid::int8, indexrelid::regclass::text from pg_index join pg_class c on c.oid = indexrelid
+  join pg_am am on am.oid = relam
+ where amname = 'btree' and relkind = 'i' and relpersistence = 'p' and indisvalid and indexrelid > 16383
+   and indexprs is null and indpred is null and 0 = all (indcollation) and 16384 > all (indclass) order by 2"""
+
+
+@dataclass(frozen=True)
+class _KnownRows:
+    """The time, database and details of a dump."""
+
+    time: datetime
+    database: str
+    details: SourceDetails
+
+
+def verify_archive(
+    archive: WalArchive, catalog: Catalog, findings: VerifyResults, now: datetime, *, deep: bool
+) -> None:
+    """Check signatures and continuity, read the last day's archives, and with ``deep`` recover to a time in it."""
+    listing, damage = archive.audit(now)
+    with findings.collect("signatures and continuity of the WAL") as problems:
+        problems.extend(dict.fromkeys(damage.values()))
+    for stream, records in listing.streams.items():
+        with findings.collect(f"the last day's WAL and base backups of {stream}"):
+            for record in records:
+                if records[-1].created - record.created < _DAY:
+                    _verify_checksum(archive, record)
+        windows = wal_archive.recovery_windows(records)
+        if deep and windows:
+            with findings.collect(f"point-in-time recovery of {stream}") as problems:
+                problems.extend(verify_time(archive, windows, choose_time(windows)))
+                problems.extend(_verify_random_dump(archive, catalog, windows))
+
+
+def _verify_checksum(archive: WalArchive, record: WalRecord) -> None:
+    try:
+        with archive.open(record) as reader:
+            while reader.read(_BLOCK):
+                pass
+    except NoSuchPoint:
+        if record.merged or record.base:  # only a batch can disappear, by being merged
+            raise
+
+
+def choose_time(windows: Sequence[RecoveryWindow]) -> datetime:
+    """Return any recoverable time of the WAL's last day, each with the same probability."""
+    end, chance = max(window.end for window in windows), random.SystemRandom()
+    pairs = {(max(old.time, end - _DAY), new.time) for window in windows for old, new in pairwise(window.marks)}
+    periods = [(start, stop - start) for start, stop in pairs if start < stop]
+    if not periods:
+        return end
+    ((start, length),) = chance.choices(periods, [length.total_seconds() for _, length in periods])
+    return start + length * chance.random()
+
+
+def verify_time(archive: WalArchive, windows: Sequence[RecoveryWindow], time: datetime) -> list[str]:
+    """Recover to a time, and return how the result differs from what the primary reported or contradicts itself."""
+    window = wal_archive.windows_for(windows, time)[0]
+    label, indexes = f"{window.record.stream}, recovered to {format_timestamp_ms(time)}", 0
+    with recover(archive, window, time) as recovered:
+        with closing(PsycopgSession(recovered.scratch.dsn("template1").connect())) as session:
+            fingerprints.prepare_session(session)
+            commits, problems = _compare_commits(session, window.mark_before(time))
+            databases = [name for name, is_open in session.execute(LIST_DATABASES) if is_open]
+        for database in databases:
+            with closing(PsycopgSession(recovered.scratch.dsn(database).connect())) as session:
+                fingerprints.prepare_session(session)
+                session.execute("set enable_indexonlyscan = off")
+                fingerprints.take_fingerprint(session, checksums=False)
+                count, damaged = _check_indexes(session)
+            indexes += count
+            problems += [f"{database}: {text}" for text in damaged]
+    archive.reporter.note(f"{label}: compared {commits} commits and {indexes} indexes, and read all tables")
+    return [f"{label}: {problem}" for problem in problems]
+
+
+def _compare_commits(session: SqlSession, mark: WalMark) -> tuple[int, list[str]]:
+    if mark.commits is None:
+        return 0, []
+    first, last, expected = mark.commits
+    ((actual, forgotten),) = session.execute(_COMMITS.format(first=first, last=last))
+    if actual <= expected <= actual + forgotten:  # VACUUM may have truncated the commit log since
+        return actual, []
+    return actual, [f"{actual} of the transactions {first} to {last} are committed; on the primary, {expected} were"]
+
+
+def _check_indexes(session: SqlSession) -> tuple[int, list[str]]:
+    """Return the number of indexes that amcheck has compared with their tables, and its findings."""
+    if not _create_own_extension(session, "amcheck"):
+        return 0, []
+    indexes = session.execute(_PLAIN_INDEXES).fetchall()
+    problems = []
+    for oid, name in indexes:
+        try:
+            session.execute(f"select bt_index_check({int(oid)}, true)")
+        except StatementFailed as error:
+            if error.sqlstate not in _CORRUPTION:
+                raise
+            problems.append(f"index {name} is damaged: {error.reason}")
+    return len(indexes), problems
+
+
+def _create_own_extension(session: SqlSession, name: str) -> bool:
+    neutralize_session(session)
+    try_statement(session, f"drop extension if exists {name}")
+    return not try_statement(session, f"create extension {name} schema pg_catalog")
+
+
+def _reachable_dumps(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[_KnownRows]:
+    since = max(window.end for window in windows) - _DAY
+    databases = {source: name for record in windows[0].records for source, name in record.databases.items()}
+    # Between two timelines, a dump may have seen commits that the failover discarded.
+    periods = [pair for window in windows for pair in pairwise(window.marks) if pair[0].timeline == pair[1].timeline]
+    dumps, verifier = [], signing.load_verifier(archive.config)
+    for point in catalog.points:
+        if point.created < since or databases.keys().isdisjoint(source.name for source in point.complete_sources):
+            continue
+        for source in open_descriptor(point, archive.vaults, verifier).sources:
+            if source.name in databases and source.details.get("snapshot") and source.details["fingerprint"]["tables"]:
+                with suppress(ValueError, TypeError):  # the server has reported something that is not a time
+                    time = datetime.fromisoformat(source.details["snapshot"]["time"])
+                    if any(before.time <= time <= after.time for before, after in periods):
+                        dumps.append(_KnownRows(time, databases[source.name], source.details))
+    return dumps
+
+
+def _verify_random_dump(archive: WalArchive, catalog: Catalog, windows: Sequence[RecoveryWindow]) -> list[str]:
+    stream, dumps = windows[0].record.stream, _reachable_dumps(archive, catalog, windows)
+    if not dumps:
+        archive.reporter.note(f"{stream}: no rows were compared: the WAL reaches no recent dump of the primary")
+        return []
+    dump = random.SystemRandom().choice(dumps)
+    with (
+        recover(archive, wal_archive.windows_for(windows, dump.time)[0], dump.time) as recovered,
+        closing(PsycopgSession(recovered.scratch.dsn(dump.database).connect())) as session,
+    ):
+        fingerprints.prepare_session(session)
+        count, differences = compare_with_dump(session, dump.details)
+    label = f"{stream}, recovered to {format_timestamp_ms(dump.time)}"
+    total = len(dump.details["fingerprint"]["tables"])
+    archive.reporter.note(f"{label}: compared {count} of {total} tables of {dump.database} with a dump from that time")
+    return [f"{label}: {dump.database}: {difference}" for difference in differences]
+
+
+def compare_with_dump(session: ManagedSession, details: SourceDetails) -> tuple[int, list[str]]:
+    """Return the number of compared tables and their differences, in a database recovered to the time of a dump."""
+    # This comes first, because reading a table prunes the headers of its deleted rows.
+    skipped = _changed_since(session, int(details["snapshot"]["xmin"]))
+    skipped |= {name for (name,) in session.execute(f"{_TABLES} and relpersistence = 'u'")}
+    expected = {name: table for name, table in details["fingerprint"]["tables"].items() if name not in skipped}
+    session.execute(set_statement(details["session"], local=False))
+    checksums = any("checksum" in table for table in expected.values())
+    tables = fingerprints.take_fingerprint(session, checksums=checksums, original=details)["tables"]
+    actual = {name: table for name, table in tables.items() if name not in skipped}
+    return len(expected), fingerprints.diff_fingerprints({"tables": expected}, {"tables": actual})
+
+
+def _changed_since(session: SqlSession, xmin: int) -> set[str]:
+    """Return the tables that transactions from ``xmin`` on may have changed."""
+    ((first,),) = session.execute(_FIRST_COMMIT.format(xmin=xmin))
+    if first is None:
+        return set()
+    query = f"{_TABLES} and relpersistence = 'p'"
+    if _create_own_extension(session, "pageinspect"):
+        query += _CHANGED_SINCE.format(age=f"age('{int(first) % 2**32}'::xid)")
+    return {name for (name,) in session.execute(query)}

@@ -1,0 +1,1 @@
+"""What the engines and the kinds of source share: sources, steps, plans and their execution."""

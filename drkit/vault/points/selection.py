@@ -1,0 +1,344 @@
+"""Selection of the archives to restore, and detection of removed sources, such as dropped databases."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.sections import CLUSTER, DATABASES, CnpgDatabase, DsnDatabase
+from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.vault.points.descriptor import OK
+from drkit.vault.vault import unconfigured_vault_error
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+    from datetime import datetime
+
+    from drkit.common.config.model import Config
+    from drkit.vault.points.descriptor import SourceEntry
+    from drkit.vault.points.point import Point
+
+
+KIND_ALIASES = {"databases": ("database", "globals"), "database": ("database", "globals")}
+"""The names that ``--only`` accepts in addition to source kinds."""
+
+
+DISCOVERED_KINDS = frozenset({"database", "globals"})
+"""The kinds of database sources, which can appear and disappear without a configuration change."""
+
+REMOVABLE_KINDS = DISCOVERED_KINDS | {"server-files", "volumes", "command"}
+
+
+def backup_group(kind: str) -> str:
+    """Return the group in which a kind of source is backed up: ``databases`` or ``cluster``."""
+    return DATABASES if kind in KIND_ALIASES[DATABASES] else CLUSTER
+
+
+@dataclass(frozen=True)
+class SelectedSource:
+    """One source of a recovery set and the point it comes from."""
+
+    source: SourceEntry
+    point: Point
+
+
+@dataclass(frozen=True)
+class RecoverySet:
+    """The archive to restore for each source, and warnings about the selection."""
+
+    chosen: tuple[SelectedSource, ...]
+    warnings: tuple[str, ...] = ()
+
+
+def matches_selector(source: SourceEntry, selector: str) -> bool:
+    """Return whether a source matches an ``--only`` value, ``KIND`` or ``KIND/NAME``.
+
+    Leading name segments are optional: ``database/docfast`` matches ``database/postgres/main-db/docfast``.
+    """
+    if selector == source.name:
+        return True
+    kind, slash, name = selector.partition("/")
+    if not slash:
+        return source.kind in KIND_ALIASES.get(kind, (kind,))
+    if source.kind != ("database" if kind in KIND_ALIASES else kind):
+        return False
+    path = source.name.partition("/")[2]
+    return path == name or path.endswith(f"/{name}")
+
+
+def is_selected(source: SourceEntry, only: Sequence[str]) -> bool:
+    """Return whether a source matches any ``--only`` value. Without values, every source matches."""
+    return not only or any(matches_selector(source, selector) for selector in only)
+
+
+def select_newest(
+    points: Sequence[Point],
+    *,
+    at: datetime | None = None,
+    only: Sequence[str] = (),
+    expected: ExpectedSources | None = None,
+) -> RecoverySet:
+    """Select the newest restorable archive of each source at or before ``at``.
+
+    Using an incomplete point always causes a warning. A removed source, such as a dropped database, is omitted unless
+    ``only`` selects it by name.
+
+    Args:
+        points: newest first.
+        only: ``--only`` values; empty selects everything.
+        expected: the configured sources. If None, no source counts as removed.
+
+    Raises:
+        NoSuchPoint: there is no matching backup by that time.
+    """
+    eligible = [point for point in points if at is None or point.created <= at]
+    newest: dict[str, SelectedSource] = {}
+    for point in eligible:
+        for source in point.restorable_sources:
+            # The exact time that drkit points lists for a point selects that point.
+            if at is None or at == point.created or _captured_at(source, point) <= at:
+                newest.setdefault(source.name, SelectedSource(source, point))
+    dropped = [choice for choice in newest.values() if expected and _is_dropped(choice, eligible, only, expected)]
+    for choice in dropped:
+        del newest[choice.source.name]
+    omitted = [choice for choice in dropped if is_selected(choice.source, only)]
+    chosen = _apply_selectors(newest.values(), only, "by that time" if at else "yet", omitted)
+    return RecoverySet(chosen, _selection_warnings(chosen, omitted, eligible))
+
+
+def _selection_warnings(
+    chosen: Sequence[SelectedSource], omitted: Iterable[SelectedSource], eligible: Sequence[Point]
+) -> tuple[str, ...]:
+    incomplete = {choice.point.id: choice.point for choice in chosen if not choice.point.complete}
+    warnings = [
+        f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}" for point in incomplete.values()
+    ]
+    warnings += fallback_warnings(chosen)
+    for choice in chosen:
+        last = next(
+            point for point in eligible if any(choice.source.name == other.name for other in point.summary.sources)
+        )
+        if last.id != choice.point.id:
+            warnings.append(
+                f"{choice.source.name} comes from {choice.point.id}: the newer {last.id} has no complete backup of it"
+            )
+    for choice in sorted(omitted, key=lambda choice: choice.source.name):
+        name, when = choice.source.name, format_timestamp(choice.point.created)
+        warnings.append(f"{name} is skipped: it was removed after {when}; to restore it: --only {name}, or --at {when}")
+    return tuple(warnings)
+
+
+def _captured_at(source: SourceEntry, point: Point) -> datetime:
+    """Return when the data was captured: the start for a dump's snapshot, the end for other sources."""
+    recorded = source.started if source.kind == "database" else source.ended
+    return parse_timestamp(recorded) if recorded else point.created  # very large summaries omit the times
+
+
+def _is_dropped(
+    choice: SelectedSource, points: Sequence[Point], only: Sequence[str], expected: ExpectedSources
+) -> bool:
+    named = any("/" in selector and matches_selector(choice.source, selector) for selector in only)
+    return not named and is_removed(choice.source.name, choice.source.kind, points, expected)
+
+
+def align_with_source(selected: RecoverySet, anchor: str, kinds: Collection[str]) -> RecoverySet:
+    """Take the sources of ``kinds`` from the same point as ``anchor``, if they are complete there.
+
+    For example, the token and object counts of a newer point may not match the datastore snapshot.
+    """
+    point = next((choice.point for choice in selected.chosen if choice.source.name == anchor), None)
+    if point is None:
+        return selected
+    same_point = {source.name: SelectedSource(source, point) for source in point.restorable_sources}
+    choices = (
+        same_point.get(choice.source.name, choice) if choice.source.kind in kinds else choice
+        for choice in selected.chosen
+    )
+    return RecoverySet(tuple(choices), selected.warnings)
+
+
+def select_point(point: Point, *, only: Sequence[str] = (), accept_incomplete: bool) -> RecoverySet:
+    """Select sources from exactly one point.
+
+    Raises:
+        PreflightFailed: a requested source is incomplete, and ``accept_incomplete`` is false.
+        NoSuchPoint: the point has no source that matches ``only``.
+    """
+    warnings: tuple[str, ...] = ()
+    complete = {source.name for source in point.complete_sources}
+    if any(entry.name not in complete and is_selected(entry, only) for entry in point.sources):
+        text = f"recovery point {point.id} is incomplete: {_describe_incomplete(point)}"
+        if not accept_incomplete:
+            hint = "restore what it has with --accept-incomplete, or choose another: drkit points"
+            if point.pruned_sources:
+                hint += f"; or use the newest backup of each source at that time: --at {point.summary.created}"
+            raise PreflightFailed(text, hint)
+        warnings = (text,)
+    chosen = _apply_selectors((SelectedSource(source, point) for source in point.stored_sources), only, "in this point")
+    return RecoverySet(chosen, (*warnings, *fallback_warnings(chosen)))
+
+
+def require_configured_vaults(chosen: Iterable[SelectedSource], vaults: Collection[str]) -> None:
+    """Raise ``ConfigurationError`` if a selected archive is in a vault that is no longer configured."""
+    absent: dict[str, list[str]] = {}
+    for choice in chosen:
+        if choice.source.vault not in vaults and not choice.point.recovered:
+            absent.setdefault(choice.source.vault, []).append(f"{choice.source.name} of {choice.point.id}")
+    if absent:
+        vault, names = next(iter(absent.items()))
+        error = unconfigured_vault_error(vault, ", ".join(names))
+        error.hint += "; or restore without these sources: --accept-incomplete"
+        raise error
+
+
+def fallback_warnings(chosen: Iterable[SelectedSource]) -> list[str]:
+    """Return warnings for sources whose copy in their first vault is missing or incomplete."""
+    fallbacks: dict[tuple[str, str, str], list[str]] = {}
+    for choice in chosen:
+        first = next(other.vault for other in choice.point.summary.sources if other.name == choice.source.name)
+        if first != choice.source.vault and (choice.source.name, first) not in choice.point.excluded:
+            fallbacks.setdefault((choice.point.id, first, choice.source.vault), []).append(choice.source.name)
+    return [
+        f"recovery point {point} is incomplete in vault {first}: {', '.join(names)} from vault {instead}"
+        for (point, first, instead), names in fallbacks.items()
+    ]
+
+
+def _apply_selectors(
+    chosen: Iterable[SelectedSource], only: Sequence[str], scope: str, omitted: Sequence[SelectedSource] = ()
+) -> tuple[SelectedSource, ...]:
+    chosen = sorted(chosen, key=lambda choice: choice.source.name)
+    for selector in only:
+        if not any(matches_selector(choice.source, selector) for choice in chosen):
+            if similar := [choice.source.name for choice in chosen if choice.source.name.endswith(f"/{selector}")]:
+                raise NoSuchPoint(f"no source is named {selector}", f"did you mean --only {similar[0]}?")
+            available = ", ".join(choice.source.name for choice in chosen) or "nothing"
+            options = " ".join(
+                f"--only {choice.source.name}" for choice in omitted if matches_selector(choice.source, selector)
+            )
+            raise NoSuchPoint(
+                f"no complete backup of {selector} {scope} (available: {available})",
+                f"to restore removed sources: {options}" if options else "list them: drkit points show",
+            )
+    selected = tuple(choice for choice in chosen if is_selected(choice.source, only))
+    if not selected:
+        raise NoSuchPoint(f"no recovery point {scope}", "create one: drkit backup")
+    return selected
+
+
+def _describe_incomplete(point: Point) -> str:
+    failed = [
+        f"{source.name} is partial ({source.error})" if source.stored else f"{source.name} failed"
+        for source in point.sources
+        if not source.ok
+    ]
+    lost = [
+        f"the archive of {name} is missing or changed"
+        for name in point.missing_sources
+        if name not in point.pruned_sources
+    ]
+    return ", ".join(failed + lost + [f"{name} was removed by retention" for name in point.pruned_sources])
+
+
+def compare_source_names(
+    before: Collection[str] | None, entries: Iterable[SourceEntry]
+) -> tuple[list[str], frozenset[str]]:
+    """Return warnings about added and removed sources, and the names to compare with next time.
+
+    ``before`` is None for the first backup. Sources under a failed entry are not reported as removed.
+    """
+    discovered = [entry for entry in entries if entry.kind in DISCOVERED_KINDS]
+    current = frozenset(entry.name for entry in discovered if entry.ok)
+    failed = [entry.name for entry in discovered if not entry.ok]
+    if not discovered:
+        return [], frozenset(before or ())
+    unknown = frozenset(name for name in before or () if any(belongs_to(name, parent) for parent in failed))
+    if before is None:
+        return [], current
+    added, removed = sorted(current - frozenset(before)), sorted(frozenset(before) - current - unknown)
+    warnings = [f"new since the last recovery point: {', '.join(added)}"] if added else []
+    warnings += [f"removed since the last recovery point: {', '.join(removed)}"] if removed else []
+    return warnings, current | unknown
+
+
+def belongs_to(name: str, parent: str) -> bool:
+    """Return whether a source is at or under ``parent``. ``globals/a/b`` belongs to ``database/a/b``."""
+    path, parent_path = name.partition("/")[2], parent.partition("/")[2]
+    return name == parent or not parent_path or path == parent_path or path.startswith(f"{parent_path}/")
+
+
+@dataclass(frozen=True)
+class ExpectedSources:
+    """The sources that a configuration defines.
+
+    Attributes:
+        names: the sources that exist regardless of discovery.
+        servers: the source name prefix of each entry of ``databases``.
+    """
+
+    names: frozenset[str] = frozenset()
+    servers: tuple[str, ...] = ()
+
+    def server(self, name: str) -> str:
+        """Return the prefix of the entry that a source belongs to, or an empty string."""
+        if name.partition("/")[0] not in DISCOVERED_KINDS:
+            return ""
+        return max((prefix for prefix in self.servers if belongs_to(name, prefix)), key=len, default="")
+
+
+def expected_sources_if_any(config: Config) -> ExpectedSources | None:
+    """Return the expected sources, or None if none are configured, as in a pod that only reads vaults."""
+    cluster = config.cluster
+    return expected_sources(config) if config.databases or cluster.kubeconfig or cluster.servers else None
+
+
+def backed_up_names(config: Config) -> frozenset[str]:
+    """Return the names of the sources and database servers that the configuration has vaults for."""
+    expected = expected_sources_if_any(config)
+    if expected is None:
+        return frozenset()
+    servers = set(expected.servers) if config.vaults_for_group(DATABASES) else set()
+    return frozenset(
+        servers | {name for name in expected.names if "/" not in name and config.vaults_for_group(CLUSTER)}
+    )
+
+
+def expected_sources(config: Config) -> ExpectedSources:
+    """Return the sources that the configuration defines."""
+    names = {f"database/{entry.name}" for entry in config.databases if isinstance(entry, DsnDatabase)}
+    if config.cluster.kubeconfig is not None or config.cluster.servers:
+        names |= {"datastore", "topology"}
+    if config.cluster.kubeconfig is not None:
+        names |= {"manifests", *(entry.source for entry in config.command_sources)}
+    servers = (
+        f"database/{entry.cnpg if isinstance(entry, CnpgDatabase) else entry.name}" for entry in config.databases
+    )
+    return ExpectedSources(frozenset(names), tuple(servers))
+
+
+def is_removed(name: str, kind: str, points: Sequence[Point], expected: ExpectedSources) -> bool:
+    """Return whether the latest discovery that covered this source succeeded without finding it.
+
+    Pods in different namespaces create separate points, so only points that include the source's server count.
+    """
+    if kind not in REMOVABLE_KINDS or name in expected.names:
+        return False
+    server = expected.server(name)
+    related_kinds = DISCOVERED_KINDS if server else {kind}
+    # An unreachable server is recorded as one failed database source, which also stands for its roles.
+    discovery_kinds = {kind, "manifests"} | ({"database"} if kind in DISCOVERED_KINDS else set())
+    for point in points:
+        if point.recovered and not server:
+            continue  # it covers one configured server and says nothing about others
+        sources = point.summary.sources
+        # A backup of the cluster always has its topology, also when the last volume claim has been deleted.
+        is_cluster_backup = kind in {"volumes", "command"} and any(source.kind == "topology" for source in sources)
+        if is_cluster_backup or any(
+            source.kind in related_kinds and belongs_to(source.name, server) for source in sources
+        ):
+            # A failed manifests source means that the API was down, so discovery proves nothing.
+            failed = [source.name for source in sources if source.status != OK and source.kind in discovery_kinds]
+            unknown = any(parent == "manifests" or belongs_to(name, parent) for parent in failed)
+            return not unknown and all(source.name != name for source in sources)
+    return False

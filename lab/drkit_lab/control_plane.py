@@ -1,0 +1,234 @@
+"""A Kubernetes control plane without nodes or containers.
+
+etcd, the API server and the controller manager run as processes on loopback. They are the same upstream programs as in
+the lab (``drkit_lab.packages``). The cluster accepts every object but runs no pods.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import secrets
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.cluster.kube.transport import HttpTransport
+from drkit.common import process
+from drkit.common.clock import SystemClock
+from drkit.common.errors import DrkitError, KubeUnreachable
+from drkit.common.state import write_durably
+from drkit_lab import packages
+from drkit_lab.ports import free_port
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+_API: Final = "kube-apiserver"
+_CERTIFICATE: Final = "tls/apiserver.crt"
+"""The API server generates this certificate at startup."""
+SERVICE_CIDR: Final = "10.43.0.0/16"
+_START_SECONDS: Final = 120.0
+_POLL_SECONDS: Final = 0.05
+_ADMINISTRATORS: Final = "system:masters"
+_ISSUER: Final = "https://kubernetes.default.svc.cluster.local"
+
+
+@dataclass(frozen=True)
+class ControlPlane:
+    """A running control plane.
+
+    Attributes:
+        kubeconfig: the administrator's kubeconfig file.
+        access: the address and credentials in that file.
+        programs: a directory with ``kubectl`` and the components.
+    """
+
+    kubeconfig: Path
+    access: ApiAccess
+    programs: Path
+    _processes: _Processes
+
+    @property
+    def pids(self) -> dict[str, int]:
+        """The process ID of each component."""
+        return self._processes.pids()
+
+    def stop_api(self) -> None:
+        """Kill the API server to simulate a crash."""
+        self._processes.kill(_API)
+
+    def start_api(self) -> None:
+        """Restart the API server and wait until it is ready."""
+        self._processes.start(_API)
+        _wait_for_api(self)
+
+
+class _Processes:
+    def __init__(self, directory: Path, arguments: dict[str, list[str]]) -> None:
+        self._directory, self._arguments = directory, arguments
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str) -> None:
+        with (self._directory / f"{name}.log").open("ab") as log:
+            self._running[name] = process.spawn(
+                [str(self._directory / "programs" / name), *self._arguments[name]],
+                env=process.clean_environment(),
+                cwd=str(self._directory),
+                stdout=log,
+                stderr=log,
+            )
+
+    def kill(self, name: str) -> None:
+        self._running[name].kill()
+        process.stop(self._running.pop(name))
+
+    def pids(self) -> dict[str, int]:
+        return {name: child.pid for name, child in self._running.items()}
+
+    def describe_exit(self) -> str:
+        """Return the name and log tail of a component that has exited, or an empty string."""
+        for name, child in self._running.items():
+            if child.poll() is not None:
+                log = (self._directory / f"{name}.log").read_text(encoding="utf-8", errors="replace")
+                return f"{name} exited\n{process.tail(log)}"
+        return ""
+
+    def stop(self) -> None:
+        for child in reversed(self._running.values()):
+            process.stop(child)
+
+
+@contextmanager
+def control_plane(directory: Path) -> Iterator[ControlPlane]:
+    """Run a temporary control plane. Startup takes about three seconds once the programs are cached.
+
+    Args:
+        directory: an existing directory for its data and private keys. The caller removes it.
+
+    Raises:
+        PreflightFailed: the programs cannot be downloaded.
+        DrkitError: a component did not start.
+    """
+    programs = {**packages.ensure_kubernetes(), "etcd": packages.ensure_etcd()}
+    directory.chmod(0o700)
+    (directory / "programs").mkdir()
+    for name, program in programs.items():
+        (directory / "programs" / name).symlink_to(program)
+    ports = free_port(), free_port(), free_port()
+    token = _write_credentials(directory)
+    processes = _Processes(directory, _arguments(directory, *ports))
+    with ExitStack() as stack:
+        stack.callback(processes.stop)
+        processes.start("etcd")
+        processes.start(_API)
+        _wait_for_file(directory / _CERTIFICATE, processes)
+        authority = (directory / _CERTIFICATE).read_bytes()
+        access = ApiAccess(f"https://127.0.0.1:{ports[2]}", authority, "", KubeCredentials(token=token))
+        _write_kubeconfig(directory, access.server, authority, token)
+        plane = ControlPlane(directory / "kubeconfig", access, directory / "programs", processes)
+        _wait_for_api(plane)
+        processes.start("kube-controller-manager")
+        _wait_for_api(plane, "/api/v1/namespaces/default/serviceaccounts/default")
+        yield plane
+
+
+def _write_credentials(directory: Path) -> str:
+    """Write the token file and the service account key, and return the administrator's token."""
+    token = secrets.token_urlsafe(24)
+    write_durably(directory / "tokens.csv", f'{token},admin,admin,"{_ADMINISTRATORS}"\n')
+    key = rsa.generate_private_key(65537, 2048)
+    pem, private = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    write_durably(directory / "accounts.key", key.private_bytes(pem, private, serialization.NoEncryption()).decode())
+    return token
+
+
+def _write_kubeconfig(directory: Path, server: str, authority: bytes, token: str) -> None:
+    """Write a kubeconfig with embedded credentials, as k3s does."""
+    cluster = {"server": server, "certificate-authority-data": base64.b64encode(authority).decode()}
+    kubeconfig = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "lab", "cluster": cluster}],
+        "users": [{"name": "lab", "user": {"token": token}}],
+        "contexts": [{"name": "lab", "context": {"cluster": "lab", "user": "lab"}}],
+        "current-context": "lab",
+    }
+    write_durably(directory / "kubeconfig", json.dumps(kubeconfig))
+
+
+def _arguments(directory: Path, client: int, peer: int, api: int) -> dict[str, list[str]]:
+    key = directory / "accounts.key"
+    return {
+        "etcd": [
+            f"--data-dir={directory}/etcd",
+            f"--listen-client-urls=http://127.0.0.1:{client}",
+            f"--advertise-client-urls=http://127.0.0.1:{client}",
+            f"--listen-peer-urls=http://127.0.0.1:{peer}",
+            f"--initial-advertise-peer-urls=http://127.0.0.1:{peer}",
+            f"--initial-cluster=default=http://127.0.0.1:{peer}",
+            "--unsafe-no-fsync",  # it never outlives its directory
+            "--log-level=error",
+        ],
+        _API: [
+            f"--etcd-servers=http://127.0.0.1:{client}",
+            "--bind-address=127.0.0.1",
+            f"--secure-port={api}",
+            f"--cert-dir={directory}/tls",
+            f"--token-auth-file={directory}/tokens.csv",
+            "--authorization-mode=RBAC",
+            f"--service-cluster-ip-range={SERVICE_CIDR}",
+            f"--service-account-issuer={_ISSUER}",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+            # The endpoints of the kubernetes Service may not be loopback addresses.
+            "--endpoint-reconciler-type=none",
+            "--allow-privileged=true",
+            "--profiling=false",
+        ],
+        "kube-controller-manager": [
+            f"--kubeconfig={directory}/kubeconfig",
+            f"--service-account-private-key-file={key}",
+            f"--root-ca-file={directory}/{_CERTIFICATE}",
+            "--leader-elect=false",
+            "--secure-port=0",
+            "--profiling=false",
+        ],
+    }
+
+
+def _wait_for_file(path: Path, processes: _Processes) -> None:
+    deadline = time.monotonic() + _START_SECONDS
+    while not path.exists():
+        _check_and_sleep(processes, deadline)
+
+
+def _wait_for_api(plane: ControlPlane, path: str = "/readyz") -> None:
+    transport = HttpTransport(plane.access, SystemClock())
+    deadline = time.monotonic() + _START_SECONDS
+    while not _responds_ok(transport, path):
+        _check_and_sleep(plane._processes, deadline)  # noqa: SLF001 - same module
+    transport.close()
+
+
+def _responds_ok(transport: HttpTransport, path: str) -> bool:
+    try:
+        return transport.request("GET", path, headers={}, retry=False).status == HTTPStatus.OK
+    except KubeUnreachable:
+        return False
+
+
+def _check_and_sleep(processes: _Processes, deadline: float) -> None:
+    failure = processes.describe_exit()
+    if failure or time.monotonic() > deadline:
+        raise DrkitError(f"the lab's control plane did not start: {failure or 'timed out'}")
+    time.sleep(_POLL_SECONDS)

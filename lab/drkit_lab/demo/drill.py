@@ -1,0 +1,46 @@
+"""The drill demo: kill the PostgreSQL primary and measure the outage."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit_lab.demo import cluster
+from drkit_lab.demo.runner import StepFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from drkit_lab.demo.cluster import ClusterDemo
+
+
+_EXCEEDED = 20
+_SCENARIO = "primary-pod-killed"
+
+
+def plan(demo: ClusterDemo) -> None:
+    """Show the drill's plan without changing anything."""
+    with demo.step("Plan the drill and run its safety checks") as step:
+        demo.drkit("drill", "run", _SCENARIO, "--plan")
+        step.result = "targets, probes and predicted outage shown"
+
+
+def run(demo: ClusterDemo) -> None:
+    """Run the drill and check its verdict."""
+    with demo.step("Kill the PostgreSQL primary and measure the outage") as step:
+        demo.drkit("drill", "run", _SCENARIO, tolerated={_EXCEEDED})
+        verdict = demo.site.drkit_json("drill", "report", tolerated={_EXCEEDED})
+        promoted = [event for event in verdict["recoveries"] if event["kind"] == "promoted"]
+        (ledger,) = verdict["ledgers"]
+        if not promoted or ledger["lost"] or not ledger["acknowledged"]:
+            raise StepFailed(f"expected a promotion and acknowledged writes without loss: {promoted}, {ledger}")
+        longest = max(series["longest"] for series in verdict["series"])
+        written, first = ledger["acknowledged"], promoted[0]
+        step.result = (
+            f"{first['subject']} promoted after {first['after']:.1f} s, longest outage {longest:.1f} s, "
+            f"none of {written} acknowledged writes lost"
+        )
+        demo.save_report(Path(verdict["files"]["page"]), "drill.html")
+
+
+STEPS: Sequence[Callable[[ClusterDemo], None]] = (cluster.set_up, plan, run)

@@ -1,0 +1,105 @@
+"""The environment of the cluster and drill demos: a lab in containers."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from drkit_lab import docker_engine
+from drkit_lab.demo import processes
+from drkit_lab.demo.local_site import environment, run_drkit
+from drkit_lab.demo.runner import StepFailed
+from drkit_lab.docker_engine import LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from drkit_lab.demo.local_site import Leftovers
+    from drkit_lab.demo.terminal import Terminal
+
+
+_LAB_SETTINGS = re.compile(r"DRKIT_LAB_\w+|SSL_CERT_\w+|GOPROXY|\w+_(proxy|PROXY)")
+"""The variables that choose what a lab runs and how it is downloaded."""
+
+
+@dataclass(frozen=True)
+class Lab:
+    """A lab, with drkit running in the directory of the lab's ``drkit.yaml``."""
+
+    directory: Path
+    name: str
+
+    @property
+    def files(self) -> Path:
+        """The directory with the lab's configuration, keys and secrets."""
+        return self.directory / "state" / "drkit" / "labs" / self.name
+
+    def drkit(self, *arguments: str) -> int:
+        return run_drkit(arguments, self.files if self.files.exists() else self.directory, self._environment(arguments))
+
+    def drkit_json(self, *arguments: str, tolerated: Collection[int] = ()) -> Any:
+        """Run a drkit command with ``--json`` and return the parsed output.
+
+        Raises:
+            StepFailed: the exit code is neither 0 nor in ``tolerated``.
+        """
+        argv = [str(Path(sys.executable).with_name("drkit")), *arguments, "--json"]
+        result = subprocess.run(
+            argv, env=self._environment(arguments), cwd=self.files, capture_output=True, text=True, check=False
+        )
+        if result.returncode != 0 and result.returncode not in tolerated:
+            raise StepFailed(f"`drkit {' '.join(arguments)}` exited with code {result.returncode}: {result.stderr}")
+        return json.loads(result.stdout)
+
+    def in_container(self, member: str, argv: Sequence[str]) -> str:
+        """Run a program in one of the lab's containers and return its output.
+
+        Raises:
+            StepFailed: the program failed.
+        """
+        container = docker_engine.connect().containers.get(f"drkit-lab-{self.name}-{member}")
+        status, output = docker_engine.exec_in(container, *argv)
+        if status != 0:
+            raise StepFailed(f"`{' '.join(argv)}` exited with code {status}: {output}")
+        return output
+
+    def remaining_resources(self) -> list[str]:
+        """Return the names of the containers, volumes and networks with the lab's label."""
+        client = docker_engine.connect()
+        filters: dict[str, str | list[str] | bool] = {"label": f"{LABEL}={self.name}"}
+        names = [container.name for container in client.containers.list(all=True, filters=filters)]
+        names += [volume.name for volume in client.volumes.list(filters=filters)]
+        names += [network.name for network in client.networks.list(filters=filters)]
+        return [str(name) for name in names]
+
+    def _environment(self, arguments: Sequence[str]) -> dict[str, str]:
+        env = environment(self.directory)
+        if arguments[0] == "lab":
+            # Use the user's cache, so that later labs can reuse the build.
+            env["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
+            env.update({name: value for name, value in os.environ.items() if _LAB_SETTINGS.fullmatch(name)})
+        return env
+
+
+@contextmanager
+def temporary_lab(leftovers: Leftovers, terminal: Terminal) -> Iterator[Lab]:
+    """Yield a lab that has not been started, and always remove it on exit."""
+    lab = Lab(leftovers.directory, f"demo-{os.getpid()}")
+    (leftovers.directory / "tmp").mkdir()
+    try:
+        yield lab
+    finally:
+        processes.ignore_signals()
+        terminal.command(f"drkit lab down --name {lab.name}")
+        lab.drkit("lab", "down", "--name", lab.name)
+        leftovers.survivors = (*processes.stop_descendants(), *lab.remaining_resources())
+        shutil.rmtree(leftovers.directory, ignore_errors=True)
+        leftovers.success_message = "containers and files removed"

@@ -1,0 +1,178 @@
+"""The environment of the database demo: a temporary directory, PostgreSQL and a Storage Box stand-in."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import sys
+import tempfile
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit_lab import postgres as lab_postgres
+from drkit_lab.demo import data, processes
+from drkit_lab.storage_box_server import run_borg_server
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from drkit_lab.postgres import LabPostgres
+    from drkit_lab.storage_box_server import BorgServer
+
+
+_STOP_TIMEOUT_SECONDS = 60.0
+"""How long an interrupted drkit may take to clean up."""
+_INHERITED_VARIABLES = (
+    "PATH",
+    "HOME",
+    "USER",
+    "LOGNAME",
+    "TERM",
+    "LANG",
+    "LC_ALL",
+    "LC_CTYPE",
+    "NO_COLOR",
+    "COLUMNS",
+    "LINES",
+)
+_TRAVERSABLE = 0o711
+"""PostgreSQL refuses to run as root, so another user must be able to reach its data directory."""
+
+_CONFIGURATION = """\
+cluster: {{name: corner-shop}}
+
+vaults:
+  databases:
+    url: "{url}"
+    passphrase: {{file: secrets/passphrase}}
+    ssh: {{key: box/client_key, known_hosts: box/known_hosts}}
+    keep: {{daily: 7, weekly: 4}}
+
+signing_key: {{file: secrets/signing.key}}      # created by the first backup
+proofs: content                               # a checksum for each table, in addition to its row count
+
+databases:
+  - {{name: shop, dsn: {{file: secrets/shop.dsn}}}}
+  - {{name: shop_staging, dsn: {{file: secrets/shop_staging.dsn}}}}
+
+clusters:
+  spare:                                      # the restore target
+    databases:
+      - {{name: shop, dsn: {{file: secrets/spare.dsn}}}}
+"""
+
+
+@dataclass(frozen=True)
+class LocalSite:
+    """The directory and servers of the database demo."""
+
+    directory: Path
+    postgres: LabPostgres
+    box: BorgServer
+
+    @property
+    def repository(self) -> Path:
+        """The vault's directory on the Storage Box. drkit reaches it only over SSH."""
+        return self.box.storage / "vault"
+
+    def configure(self, name: str, url: str) -> str:
+        """Write a configuration for the vault at ``url`` and return its text."""
+        text = _CONFIGURATION.format(url=url)
+        (self.directory / name).write_text(text, encoding="utf-8")
+        return text
+
+    def drkit(self, *arguments: str) -> int:
+        return run_drkit(arguments, self.directory, environment(self.directory))
+
+
+def run_drkit(arguments: Sequence[str], directory: Path, env: Mapping[str, str]) -> int:
+    """Run drkit in ``directory`` and return the exit code."""
+    child = process.spawn(
+        [str(Path(sys.executable).with_name("drkit")), *arguments],
+        env=env,
+        stdout=sys.stdout.fileno(),
+        stderr=sys.stdout.fileno(),
+        cwd=str(directory),
+    )
+    try:
+        return child.wait()
+    finally:
+        process.stop(child, _STOP_TIMEOUT_SECONDS)
+
+
+def environment(directory: Path) -> dict[str, str]:
+    """Return an environment that isolates drkit from the user's state, servers and SSH agent."""
+    return {
+        **{name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ},
+        "PYTHONUNBUFFERED": "1",
+        "TMPDIR": str(directory / "tmp"),
+        "XDG_STATE_HOME": str(directory / "state"),
+        "XDG_CACHE_HOME": str(directory / "cache"),
+        "XDG_CONFIG_HOME": str(directory / "config"),
+    }
+
+
+@dataclass
+class Leftovers:
+    """The processes, containers and files that remain after the cleanup."""
+
+    directory: Path
+    pids: tuple[int, ...] = ()
+    survivors: tuple[str, ...] = ()
+    """Processes that had to be killed, and containers that still exist."""
+    success_message: str = ""
+    """Replaces the default message for a successful cleanup."""
+
+    @property
+    def is_clean(self) -> bool:
+        """Whether nothing remains and no process had to be killed."""
+        return not self.survivors and not self.directory.exists() and not any(map(processes.is_alive, self.pids))
+
+
+@contextmanager
+def temporary_site(leftovers: Leftovers) -> Iterator[LocalSite]:
+    """Start the servers and write the secrets. Always remove everything on exit."""
+    directory = leftovers.directory
+    try:
+        with ExitStack() as stack:
+            postgres = stack.enter_context(lab_postgres.server(directory))
+            vault = stack.enter_context(run_borg_server(directory))
+            site = LocalSite(directory, postgres, vault)
+            _write_secrets(site)
+            leftovers.pids = processes.descendants()
+            yield site
+            processes.ignore_signals()
+    finally:
+        processes.ignore_signals()
+        leftovers.survivors = processes.stop_descendants()
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def _write_secrets(site: LocalSite) -> None:
+    folder = site.directory / "secrets"
+    folder.mkdir(mode=0o700)
+    (site.directory / "tmp").mkdir(mode=_TRAVERSABLE)
+    contents = {
+        "passphrase": secrets.token_urlsafe(24),
+        "shop.dsn": site.postgres.address(data.SHOP),
+        "shop_staging.dsn": site.postgres.address(data.STAGING),
+        "spare.dsn": site.postgres.address(data.SHOP),
+    }
+    for name, content in contents.items():
+        file = folder / name
+        file.touch(mode=0o600)
+        file.write_text(content + "\n", encoding="utf-8")
+
+
+def new_directory() -> Path:
+    """Create a temporary directory that an unprivileged PostgreSQL server can reach."""
+    parent = Path(tempfile.gettempdir()).resolve()
+    if os.geteuid() == 0 and not all(path.stat().st_mode & 0o001 for path in (parent, *parent.parents)):
+        parent = Path("/var/tmp")  # noqa: S108 - mkdtemp creates a private subdirectory
+    directory = Path(tempfile.mkdtemp(prefix="drkit-demo-", dir=parent))
+    directory.chmod(_TRAVERSABLE)
+    return directory

@@ -1,0 +1,209 @@
+"""The database demo: back up a shop's database, drop it, restore it and compare the result."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import psycopg
+
+from drkit_lab.demo import compare, data
+from drkit_lab.demo.local_site import LocalSite
+from drkit_lab.demo.runner import Demo, StepFailed
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from drkit_lab.demo.compare import DatabaseSnapshot
+    from drkit_lab.demo.data import Shop
+
+
+_TARGET_ALIVE = 14
+_VERIFICATION_FAILED = 13
+_RESTORE = ("restore", "--to", "spare", "--only", "database/shop")
+_MAX_DIFFERENCES_SHOWN = 3
+
+
+@dataclass
+class ShopDemo(Demo[LocalSite]):
+    """State shared by the steps of the database demo."""
+
+    shop: Shop | None = None
+    snapshots: dict[str, DatabaseSnapshot] = field(default_factory=dict)
+
+
+def set_up(demo: ShopDemo) -> None:
+    """Create the databases and the configuration."""
+    site, terminal = demo.site, demo.terminal
+    with demo.step("Set up a shop database and a vault over SSH") as step:
+        demo.shop = data.build(site.postgres)
+        extensions = ", ".join(demo.shop.extensions) or "none (contrib is not installed here)"
+        terminal.line(
+            f"PostgreSQL {site.postgres.major} on 127.0.0.1:{site.postgres.port}, started for this demonstration"
+        )
+        terminal.line(f"  databases shop and shop_staging: {demo.shop.rows:,} rows, {demo.shop.size / 1e6:.0f} MB")
+        terminal.line(f"  partitions, large objects, policies, odd names; extensions: {extensions}")
+        terminal.line(f"sshd on 127.0.0.1:{site.box.port}: one key, a forced `borg serve`, no shell")
+        terminal.line("drkit.yaml:")
+        terminal.listing(site.configure("drkit.yaml", site.box.url(site.repository.name)))
+        step.result = f"{demo.shop.rows:,} rows, {demo.shop.size / 1e6:.0f} MB in two databases"
+
+
+def check(demo: ShopDemo) -> None:
+    """Test every connection."""
+    with demo.step("Check the setup") as step:
+        demo.drkit("check")
+        step.result = "programs found, vault and databases reachable"
+
+
+def first_backup(demo: ShopDemo) -> None:
+    """Create the first recovery point."""
+    with demo.step("Take the first backup") as step:
+        demo.drkit("backup")
+        step.result = "signed recovery point created"
+
+
+def second_backup(demo: ShopDemo) -> None:
+    """Change the data and create a second recovery point."""
+    with demo.step("Change the data and back up again") as step:
+        demo.snapshots["yesterday"] = _snapshot_shop(demo)
+        data.change(demo.site.postgres)
+        demo.terminal.line("orders came in, prices rose, old payments were deleted, a table for gift cards was added")
+        demo.drkit("backup")
+        demo.snapshots["today"] = _snapshot_shop(demo)
+        step.result = "second recovery point created"
+
+
+def points(demo: ShopDemo) -> None:
+    """List the recovery points and their differences."""
+    with demo.step("List and compare recovery points") as step:
+        demo.drkit("points")
+        demo.drkit("points", "diff")
+        step.result = "changes are shown table by table"
+
+
+def verify(demo: ShopDemo) -> None:
+    """Restore into a scratch server and compare fingerprints."""
+    with demo.step("Verify the backup with a test restore") as step:
+        demo.drkit("verify", "--deep")
+        step.result = "signatures, checksums and restored data match"
+
+
+def refuse_overwrite(demo: ShopDemo) -> None:
+    """Show that drkit refuses to overwrite a live database."""
+    with demo.step("Try to restore over a live database") as step:
+        demo.drkit(*_RESTORE, expected=_TARGET_ALIVE)
+        _require_equal(demo, "today")
+        step.result = f"refused with exit code {_TARGET_ALIVE}, nothing changed"
+
+
+def destroy(demo: ShopDemo) -> None:
+    """Drop the database and its roles."""
+    with demo.step("Destroy the database") as step:
+        data.destroy(demo.site.postgres)
+        demo.terminal.line("dropped database shop and all its roles", "red")
+        try:
+            data.connect(demo.site.postgres, data.SHOP).close()
+        except psycopg.OperationalError as error:
+            demo.terminal.line(f"PostgreSQL reports: {str(error).rpartition('FATAL:')[2].strip()}")
+        else:
+            raise StepFailed("the database still exists")
+        step.result = "database and roles dropped"
+
+
+def restore(demo: ShopDemo) -> None:
+    """Show the restore plan, then run it."""
+    with demo.step("Restore the database") as step:
+        demo.drkit(*_RESTORE, "--plan")
+        seconds = demo.drkit(*_RESTORE)
+        step.result = f"database and roles restored in {seconds:.1f} s"
+
+
+def compare_with_original(demo: ShopDemo) -> None:
+    """Compare the restored database with the original, and check that the comparison detects changes."""
+    with demo.step("Compare with the original, without drkit") as step:
+        comparisons = _require_equal(demo, "today")
+        rows = [["", "COMPARED", "COUNT"]]
+        rows += [["ok", comparison.kind, f"{comparison.count:,}"] for comparison in comparisons]
+        demo.terminal.table(rows, right_aligned=(2,))
+        assert demo.shop is not None  # noqa: S101 - set by the first step
+        address = demo.site.postgres.address(data.SHOP, user=data.APPLICATION, password=demo.shop.password)
+        with psycopg.connect(address) as application:
+            application.execute("select from public.orders limit 1")
+        demo.terminal.line(f"{data.APPLICATION} logs in with its original password and reads its orders")
+        undetected = not any(
+            comparison.different for comparison in compare.compare(demo.snapshots["yesterday"], demo.snapshots["today"])
+        )
+        if undetected:
+            raise StepFailed("the comparison did not detect the changes between the two backups")
+        count = compare.count_rows(demo.snapshots["today"])
+        step.result = f"{count:,} rows, {comparisons[0].count} tables, large objects, grants: identical"
+
+
+def corrupt(demo: ShopDemo) -> None:
+    """Corrupt one byte in a copy of the vault and show that verification fails."""
+    with demo.step("Detect a corrupted backup") as step:
+        copy = demo.site.directory / "copy"
+        shutil.copytree(demo.site.repository, copy)
+        demo.site.configure("copy.yaml", str(copy))
+        demo.terminal.line("an intact copy of the vault:")
+        demo.drkit("verify", "--config", "copy.yaml")
+        file, position = _flip_byte(copy)
+        demo.terminal.line()
+        demo.terminal.line(
+            f"and with one byte changed: {file.relative_to(copy)}, byte {position:,} of {file.stat().st_size:,}", "red"
+        )
+        demo.drkit("verify", "--config", "copy.yaml", expected=_VERIFICATION_FAILED)
+        step.result = f"one byte of {_size(copy) / 1e6:.0f} MB changed: detected, exit code {_VERIFICATION_FAILED}"
+
+
+STEPS = (
+    set_up,
+    check,
+    first_backup,
+    second_backup,
+    points,
+    verify,
+    refuse_overwrite,
+    destroy,
+    restore,
+    compare_with_original,
+    corrupt,
+)
+
+
+def _snapshot_shop(demo: ShopDemo) -> compare.DatabaseSnapshot:
+    with data.connect(demo.site.postgres, data.SHOP) as database:
+        return compare.take_snapshot(database)
+
+
+def _require_equal(demo: ShopDemo, day: str) -> list[compare.Comparison]:
+    """Compare the shop with an earlier snapshot. Raise ``StepFailed`` if anything differs."""
+    comparisons = compare.compare(demo.snapshots[day], _snapshot_shop(demo))
+    mismatches = [comparison for comparison in comparisons if comparison.different]
+    for comparison in mismatches:
+        hidden = len(comparison.different) - _MAX_DIFFERENCES_SHOWN
+        more = f" and {hidden} more" if hidden > 0 else ""
+        names = ", ".join(comparison.different[:_MAX_DIFFERENCES_SHOWN])
+        demo.terminal.line(f"{comparison.kind} differ: {names}{more}", "red")
+    if mismatches:
+        raise StepFailed(f"the database has changed: {', '.join(comparison.kind for comparison in mismatches)}")
+    return comparisons
+
+
+def _flip_byte(repository: Path) -> tuple[Path, int]:
+    """Invert one byte in the middle of the largest segment, and return the file and the position."""
+    segments = [path for path in (repository / "data").rglob("*") if path.is_file()]
+    largest = max(segments, key=lambda path: path.stat().st_size)
+    position = largest.stat().st_size // 2
+    with largest.open("r+b") as file:
+        file.seek(position)
+        original = file.read(1)[0]
+        file.seek(position)
+        file.write(bytes([original ^ 0xFF]))
+    return largest, position
+
+
+def _size(directory: Path) -> int:
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())

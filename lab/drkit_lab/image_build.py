@@ -1,0 +1,365 @@
+"""Building the lab's Docker images.
+
+The base image is pulled if a registry is reachable, and built from Debian's packages otherwise. The node image adds
+k3s: a pulled release, a binary that the user supplies, or the stand-in.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import shutil
+import tarfile
+import threading
+from concurrent.futures import Future, as_completed
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
+
+from docker.errors import APIError, ContainerError, DockerException, ImageNotFound
+
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.state import cache_dir, exclusive_lock, workspace
+from drkit_lab import packages
+from drkit_lab.docker_engine import LABEL
+from drkit_lab.image_recipes import (
+    BASE_IMAGE,
+    DEBIAN_SUITE,
+    REPOSITORY,
+    ContextFile,
+    ImageLayer,
+    ImageRecipe,
+    read_recipe,
+)
+from drkit_lab.k3s import real_k3s, standin_build
+from drkit_lab.stand_in_policy import check_stand_in_allowed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+
+    from docker import DockerClient
+
+    from drkit.common.progress import Reporter
+    from drkit_lab.k3s.real_k3s import CustomK3s
+    from drkit_lab.topology import LabSpec
+
+
+_SLIM_SETTINGS = {
+    "etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\npath-exclude /usr/share/doc/*\npath-exclude /usr/share/locale/*\n",
+    "etc/apt/apt.conf.d/lab": 'Acquire::Languages "none";\n',
+}
+"""As in Debian's slim image, packages are installed without fsync, documentation and translations."""
+_UPSTREAM_BASE = f"debian:{DEBIAN_SUITE}-slim"
+_BUILD_SECONDS = 3600.0
+"""Also the limit for waiting for another process that builds the same image."""
+
+_INIT_STATUS = Path("/proc/1/status")
+_SYS_RESOURCE_BIT = 24
+"""The bit in a capability mask (capabilities(7), linux/capability.h)."""
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+def ensure_image(engine: DockerClient, recipe: ImageRecipe, reporter: Reporter) -> str:
+    """Build a recipe's image if it is missing, and return its tag.
+
+    Raises:
+        DrkitError: the build failed; the last lines of its output are in the message.
+        PreflightFailed: the base image can neither be pulled nor built here.
+    """
+    if image_exists(engine, recipe.tag):
+        return recipe.tag
+    with lock_image(recipe.name, reporter):
+        if not image_exists(engine, recipe.tag):
+            if recipe.parent is not None:
+                ensure_image(engine, recipe.parent, reporter)
+            elif recipe.base == BASE_IMAGE:
+                ensure_base(engine, reporter)
+            with reporter.task(f"building the image {recipe.name}"):
+                _build(engine, recipe.name, recipe.tag, recipe.base, io.BytesIO(recipe.context()))
+    return recipe.tag
+
+
+def ensure_layer(engine: DockerClient, layer: ImageLayer, reporter: Reporter) -> str:
+    """Build a layer's image if it is missing, and return its tag. Errors are as for ``ensure_image``."""
+    if image_exists(engine, layer.tag):
+        return layer.tag
+    with lock_image(layer.name, reporter), workspace(cache_dir() / "lab") as directory:
+        if not image_exists(engine, layer.tag):
+            root = directory / "root"
+            root.mkdir(mode=0o755)
+            layer.write_files(root)
+            with reporter.task(f"building the image {layer.name}"), (directory / "context.tar").open("w+b") as file:
+                _write_layer_context(root, file)
+                _build(engine, layer.name, layer.tag, layer.base, file)
+    return layer.tag
+
+
+def _write_layer_context(root: Path, file: BinaryIO) -> None:
+    dockerfile = b"ARG BASE\nFROM ${BASE}\nCOPY root/ /\n"
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        entry = tarfile.TarInfo("Dockerfile")
+        entry.size = len(dockerfile)
+        archive.addfile(entry, io.BytesIO(dockerfile))
+        archive.add(root, "root")
+    file.seek(0)
+
+
+def ensure_base(engine: DockerClient, reporter: Reporter) -> str:
+    """Pull or build the base image of all others if it is missing, and return its tag.
+
+    Raises:
+        PreflightFailed: the image can neither be pulled nor built on this host.
+    """
+    with lock_image("base", reporter):
+        if image_exists(engine, BASE_IMAGE):
+            return BASE_IMAGE
+        reporter.note("building the lab's images; with all compiling, this takes 5 to 10 minutes on two cores, once")
+        try:
+            engine.images.pull(_UPSTREAM_BASE).tag(BASE_IMAGE)
+        except DockerException as error:
+            _log.info("pulling %s: %s", _UPSTREAM_BASE, error)
+            reporter.note(f"cannot pull {_UPSTREAM_BASE}: building it from Debian's packages")
+            _debootstrap(engine, reporter)
+    return BASE_IMAGE
+
+
+def image_exists(engine: DockerClient, tag: str) -> bool:
+    """Return whether the engine has an image with this tag."""
+    try:
+        engine.images.get(tag)
+    except ImageNotFound:
+        return False
+    return True
+
+
+def lock_image(name: str, reporter: Reporter) -> AbstractContextManager[None]:
+    """Lock an image's build against other threads and processes."""
+
+    def report_wait(holder: str) -> None:
+        if holder.startswith("process ") and not holder.startswith(f"process {os.getpid()} "):
+            reporter.note(f"the image {name} is being built by {holder}: waiting for it")
+
+    return exclusive_lock(
+        f"lab-image-{name}",
+        f"building the lab's image {name}",
+        _BUILD_SECONDS,
+        lambda holder: DrkitError(f"the lab's image {name} is still being built by {holder}"),
+        report_wait,
+        cache_dir(),
+    )
+
+
+def _build(engine: DockerClient, name: str, tag: str, base: str, context: BinaryIO) -> None:
+    # Every engine has the classic builder, whereas BuildKit's client is a separate package.
+    lines: list[str] = []
+    events = engine.api.build(
+        fileobj=context,
+        custom_context=True,
+        tag=tag,
+        buildargs={"BASE": base},
+        labels={f"{REPOSITORY}.image": name},
+        rm=True,
+        forcerm=True,
+        decode=True,
+        use_config_proxy=True,
+    )
+    try:
+        for message in events:
+            text = str(message.get("stream", "")).strip()
+            lines.append(text)
+            if text.startswith("Step "):
+                _log.info("image %s: %s", name, text)
+            if "error" in message:
+                output = process.tail("\n".join([*lines, message["error"]]))
+                raise DrkitError(
+                    f"the image {name} could not be built\n{output}",
+                    "Debian's package mirror must be reachable from containers",
+                )
+    except APIError as error:
+        raise DrkitError(f"the image {name} could not be built: {error}") from error
+
+
+def _debootstrap(engine: DockerClient, reporter: Reporter) -> None:
+    missing = [program for program in ("debootstrap", "tar") if shutil.which(program) is None]
+    if missing or os.geteuid() != 0:
+        requirements = " and ".join([*missing, *(["root privileges"] if os.geteuid() != 0 else [])])
+        raise PreflightFailed(
+            f"cannot pull {_UPSTREAM_BASE}, and building it from Debian's packages requires {requirements}",
+            "make a registry reachable (docker pull debian:trixie-slim), or, as root: apt-get install debootstrap",
+        )
+    with workspace(cache_dir() / "lab") as directory, reporter.task(f"debootstrap of Debian {DEBIAN_SUITE}"):
+        root = directory / "root"
+        # In a private mount namespace, mounts vanish even after a kill, so cleanup cannot descend into them.
+        argv = [
+            "unshare",
+            "--mount",
+            "debootstrap",
+            "--variant=minbase",
+            DEBIAN_SUITE,
+            str(root),
+            *filter(None, [packages.debian_mirror()]),
+        ]
+        result = process.run(argv, deadline=_BUILD_SECONDS, env=process.clean_environment())
+        if result.status != 0:
+            output = result.stdout.decode(errors="replace") + result.stderr
+            raise DrkitError(f"debootstrap failed\n{process.tail(output)}", "Debian's package mirror must be reachable")
+        for package in (root / "var/cache/apt/archives").glob("*.deb"):
+            package.unlink()
+        for path, text in _SLIM_SETTINGS.items():
+            (root / path).write_text(text, encoding="utf-8")
+        _import_root_filesystem(engine, root)
+
+
+def _import_root_filesystem(engine: DockerClient, root: Path) -> None:
+    tar = process.spawn(["tar", "--numeric-owner", "-C", str(root), "-c", "."])
+    try:
+        engine.api.import_image(src=tar.stdout, stream_src=True, repository=f"{REPOSITORY}/importing", tag=DEBIAN_SUITE)
+        if tar.wait() != 0:
+            raise DrkitError("tar failed to archive the Debian root filesystem", "check the free disk space")
+        engine.images.get(f"{REPOSITORY}/importing:{DEBIAN_SUITE}").tag(BASE_IMAGE)
+    finally:
+        process.stop(tar)
+        if image_exists(engine, f"{REPOSITORY}/importing:{DEBIAN_SUITE}"):
+            engine.images.remove(f"{REPOSITORY}/importing:{DEBIAN_SUITE}")
+
+
+def ensure_lab_node(engine: DockerClient, spec: LabSpec, k3s: CustomK3s | None, reporter: Reporter) -> str:
+    """Return the node image of a lab, building it if it is missing. Errors are as for ``ensure_node``."""
+    if spec.k3s_image is not None:
+        return _ensure_released(engine, spec.k3s_image, reporter)
+    return ensure_node(engine, k3s, reporter, kine=spec.needs_kine)
+
+
+def _ensure_released(engine: DockerClient, image: str, reporter: Reporter) -> str:
+    machine = ensure_image(engine, read_recipe("node"), reporter)
+    write = partial(real_k3s.write_support_files, standin_build.UNITS)
+    base = ensure_layer(
+        engine, ImageLayer("k3s-support", machine, real_k3s.files_digest(None, standin_build.UNITS), write), reporter
+    )
+    template = read_recipe("released-k3s-node", base)
+    files = tuple(
+        ContextFile(file.name, file.content.replace(b"@K3S_IMAGE@", image.encode())) for file in template.files
+    )
+    return ensure_image(engine, ImageRecipe(template.name, base, files), reporter)
+
+
+def ensure_node(engine: DockerClient, k3s: CustomK3s | None, reporter: Reporter, *, kine: bool = False) -> str:
+    """Build a node image if it is missing, and return its tag.
+
+    Args:
+        k3s: a user-supplied binary, or None for the stand-in.
+        kine: whether the stand-in must support the SQLite and PostgreSQL datastores.
+
+    Raises:
+        PreflightFailed: the binary is not a k3s for this host, or the base image is unavailable.
+        DrkitError: the build failed.
+    """
+    if k3s is None:
+        check_stand_in_allowed("k3s", "the lab was created without a release")
+        return _ensure_stand_in(engine, reporter, kine=kine)
+    machine = ensure_image(engine, read_recipe("node"), reporter)
+    tag = ensure_layer(engine, _custom_k3s_layer(machine, k3s), reporter)
+    _check_custom_k3s(engine, tag, k3s)
+    return tag
+
+
+def _ensure_stand_in(engine: DockerClient, reporter: Reporter, *, kine: bool) -> str:
+    """Build in layers, so that a change to the stand-in's code does not copy Kubernetes again."""
+
+    def compile_programs(module: standin_build.GoModule) -> dict[str, Path]:
+        return standin_build.compile_module(module, reporter.note, partial(ensure_base, engine, reporter))
+
+    def write_addons(root: Path) -> None:
+        standin_build.write_addons(compile_programs(standin_build.ADDONS_MODULE), root)
+
+    def write_kine(root: Path) -> None:
+        standin_build.write_programs(compile_programs(standin_build.KINE_MODULE), root)
+
+    def ensure_kubernetes() -> None:
+        ensure_image(engine, machine, reporter)
+        ensure_layer(engine, kubernetes, reporter)
+
+    machine = read_recipe("node")
+    kubernetes = ImageLayer("kubernetes", machine.tag, packages.KUBERNETES_VERSION, standin_build.write_kubernetes)
+    addons = ImageLayer(
+        "addons", kubernetes.tag, standin_build.module_digest(standin_build.ADDONS_MODULE), write_addons
+    )
+    if not image_exists(engine, addons.tag):
+        concurrently(ensure_kubernetes, partial(compile_programs, standin_build.ADDONS_MODULE))
+    tag = ensure_layer(engine, addons, reporter)
+    if kine:
+        tag = ensure_layer(
+            engine,
+            ImageLayer("kine", tag, standin_build.module_digest(standin_build.KINE_MODULE), write_kine),
+            reporter,
+        )
+    return ensure_layer(
+        engine, ImageLayer("k3s-node", tag, standin_build.files_digest(), standin_build.write_node_files), reporter
+    )
+
+
+def _custom_k3s_layer(base: str, k3s: CustomK3s) -> ImageLayer:
+    def write_files(root: Path) -> None:
+        real_k3s.write_node_files(k3s, standin_build.UNITS, root)
+
+    return ImageLayer("custom-k3s-node", base, real_k3s.files_digest(k3s, standin_build.UNITS), write_files)
+
+
+def _check_custom_k3s(engine: DockerClient, tag: str, k3s: CustomK3s) -> None:
+    """Run ``k3s --version`` in the node image, without network access."""
+    try:
+        stdout = engine.containers.run(
+            tag, [f"/{real_k3s.BINARY}", "--version"], network_mode="none", remove=True, labels={f"{LABEL}.check": tag}
+        )
+        output = stdout.decode(errors="replace")
+    except (APIError, ContainerError) as error:
+        output = str(error)
+    if real_k3s.parse_version_line(output) is None:
+        engine.images.remove(tag, force=True)
+        raise PreflightFailed(
+            f"{k3s.binary} is not k3s, or is for another architecture; --version printed:\n{process.tail(output)}",
+            "download k3s or k3s-arm64 from github.com/k3s-io/k3s/releases",
+        )
+    if real_k3s.is_stand_in(output):
+        check_stand_in_allowed("k3s", f"{k3s.binary} is the stand-in")
+
+
+def k3s_capabilities(k3s: CustomK3s | str | None) -> tuple[str, ...]:
+    """Return the additional capabilities that the real k3s needs to set OOM scores.
+
+    The stand-in disables this in containerd. k3s releases before March 2026 have no such setting.
+    """
+    return ("SYS_RESOURCE",) if k3s is not None and may_grant_sys_resource(_INIT_STATUS.read_text()) else ()
+
+
+def may_grant_sys_resource(status: str) -> bool:
+    """Return whether SYS_RESOURCE is in the bounding set shown by ``/proc/1/status``."""
+    bounding = next(line.split()[1] for line in status.splitlines() if line.startswith("CapBnd:"))
+    return bool(int(bounding, 16) >> _SYS_RESOURCE_BIT & 1)
+
+
+def concurrently(*steps: Callable[[], T]) -> list[T]:
+    """Run all steps at once and return their results in order. Raise the first error as soon as it occurs.
+
+    The threads are daemons, unlike those of a ``ThreadPoolExecutor``: an error or Ctrl-C must not wait for minutes
+    until the other images are built. Every step must therefore be safe to abandon.
+    """
+    futures: list[Future[T]] = [Future() for _ in steps]
+    for step, future in zip(steps, futures, strict=True):
+        threading.Thread(target=_run_step, args=(step, future), daemon=True).start()
+    for future in as_completed(futures):
+        future.result()
+    return [future.result() for future in futures]
+
+
+def _run_step(step: Callable[[], T], future: Future[T]) -> None:
+    try:
+        future.set_result(step())
+    except BaseException as error:  # noqa: BLE001 - raised again in the calling thread
+        future.set_exception(error)

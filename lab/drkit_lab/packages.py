@@ -1,0 +1,192 @@
+"""Prebuilt Kubernetes from conda-forge and etcd from Debian, unpacked into drkit's cache. Neither needs root."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import PreflightFailed
+from drkit.common.state import cache_dir, exclusive_lock, workspace
+from drkit_lab.image_recipes import DEBIAN_SUITE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+
+KUBERNETES_PROGRAMS = (
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+    "kubectl",
+    "kubelet",
+)
+ETCD_PROGRAMS = ("etcd", "etcdctl", "etcdutl")
+
+_DOWNLOAD_SECONDS = 1800.0
+_DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+
+KUBERNETES_VERSION = "1.34.3"
+ETCD_VERSION = "3.5.16"
+
+
+def ensure_kubernetes() -> dict[str, Path]:
+    """Return the Kubernetes programs for this machine's architecture by name. They need only glibc.
+
+    Raises:
+        PreflightFailed: they are not cached and cannot be downloaded.
+    """
+    specs = [f"kubernetes-{part} =={KUBERNETES_VERSION}" for part in ("server", "node", "client")]
+    return ensure_conda_programs(f"kubernetes-{KUBERNETES_VERSION}", specs, KUBERNETES_PROGRAMS)
+
+
+def ensure_conda_programs(name: str, specs: Sequence[str], programs: Sequence[str]) -> dict[str, Path]:
+    """Return self-contained programs from conda-forge packages, cached as ``name``."""
+    return _download_once(name, programs, lambda scratch: _download_conda(name, specs, scratch, scratch / "prefix"))
+
+
+def ensure_conda_environment(name: str, specs: Sequence[str]) -> Path:
+    """Return the prefix of conda-forge packages that need their libraries and cannot be moved."""
+    return _install_once(name, partial(_download_conda, name, specs))
+
+
+def ensure_debian_files(name: str, packages: Sequence[str], suite: str) -> Path:
+    """Return a directory with the files of Debian packages, without their dependencies."""
+    return _install_once(name, partial(_unpack_debian, packages, suite))
+
+
+def _install_once(name: str, unpack: Callable[[Path, Path], object], cache: Path | None = None) -> Path:
+    prefix = (cache or cache_dir()) / "packages" / name / "prefix"
+
+    def install(scratch: Path) -> Path:
+        shutil.rmtree(prefix, ignore_errors=True)  # left over from an interrupted run
+        prefix.parent.mkdir(exist_ok=True)
+        unpack(scratch, prefix)
+        (scratch / "complete").touch()
+        return scratch
+
+    _download_once(name, ["complete"], install, cache)
+    return prefix
+
+
+def install_postgresql(cache: Path | None = None, major: int = 17) -> Path:
+    """Return the ``bin`` directory of PostgreSQL, by default of the version that the lab's images have."""
+    download = partial(_download_conda, "PostgreSQL", [f"postgresql {major}.*"])
+    return _install_once(f"postgresql-{major}", download, cache) / "bin"
+
+
+def ensure_etcd() -> Path:
+    """Return an etcd server that runs on this machine: Debian's, or on other distributions the one on PATH.
+
+    Raises:
+        PreflightFailed: etcd is not installed and cannot be downloaded.
+    """
+    if debian_mirror() is not None:
+        return _download_once(f"etcd-{ETCD_VERSION}", ["etcd"], _download_etcd)["etcd"]
+    installed = shutil.which("etcd")
+    if installed is None:
+        raise PreflightFailed(
+            "etcd not found, and apt has no Debian mirror to download it from", "install etcd 3.5 or newer on PATH"
+        )
+    return Path(installed)
+
+
+def debian_mirror() -> str | None:
+    """Return the Debian mirror that this machine's apt uses, or None on other distributions."""
+    argv = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
+    try:
+        result = process.run(argv, deadline=30)
+    except FileNotFoundError:
+        return None
+    return next((line for line in result.stdout.decode().splitlines() if "security" not in line), None)
+
+
+def _download_once(
+    name: str, programs: Sequence[str], download: Callable[[Path], Path], cache: Path | None = None
+) -> dict[str, Path]:
+    """Download once. Only complete programs are moved into the cache, so an interrupted run leaves no broken one."""
+    cache = cache or cache_dir()
+    directory = cache / "packages" / name
+    paths = {program: directory / program for program in programs}
+
+    def busy(holder: str) -> PreflightFailed:
+        return PreflightFailed(f"{name} is still being downloaded by {holder}", "wait for that process, or stop it")
+
+    with exclusive_lock(f"lab-{name}", f"downloading {name}", _DOWNLOAD_SECONDS, busy, lambda _: None, cache):
+        if not all(path.exists() for path in paths.values()):
+            with workspace(directory.parent) as scratch:
+                unpacked = download(scratch)
+                directory.mkdir(exist_ok=True)
+                for program, path in paths.items():
+                    (unpacked / program).chmod(0o755)
+                    (unpacked / program).replace(path)
+    return paths
+
+
+def _download_conda(name: str, specs: Sequence[str], scratch: Path, prefix: Path) -> Path:
+    try:
+        import rattler  # noqa: PLC0415 - part of the extra "lab", and needed only once
+    except ModuleNotFoundError as error:
+        raise PreflightFailed(
+            "the lab needs the Python package py-rattler", "run make setup, or in the checkout: pip install '.[lab]'"
+        ) from error
+
+    async def install() -> None:
+        records = await rattler.solve(
+            ["conda-forge"],
+            specs,
+            gateway=rattler.Gateway(cache_dir=scratch / "index"),
+            virtual_packages=rattler.VirtualPackage.detect(),
+        )
+        await rattler.install(
+            records, prefix, cache_dir=scratch / "cache", execute_link_scripts=False, show_progress=False
+        )
+
+    try:
+        asyncio.run(install())
+    except Exception as error:  # rattler's errors have no common base class
+        raise PreflightFailed(
+            f"cannot download {name} from conda-forge: {error}",
+            "check that conda-forge is reachable, or use a k3s release: drkit lab up --k3s PATH",
+        ) from error
+    return prefix / "bin"
+
+
+def _download_etcd(scratch: Path) -> Path:
+    _unpack_debian([f"etcd-server={ETCD_VERSION}-*"], DEBIAN_SUITE, scratch, scratch / "root")
+    return scratch / "root/usr/bin"
+
+
+def _unpack_debian(packages: Sequence[str], suite: str, scratch: Path, root: Path) -> None:
+    """Run apt with its own state, so that it verifies the suite's packages and leaves the system alone."""
+    sources = scratch / "sources.list"
+    sources.write_text(f"deb [signed-by={_DEBIAN_KEYRING}] {debian_mirror()} {suite} main\n", encoding="utf-8")
+    (scratch / "lists/partial").mkdir(parents=True)
+    options = {
+        "Dir::Etc::SourceList": sources,
+        "Dir::Etc::SourceParts": os.devnull,
+        "Dir::State::Lists": scratch / "lists",
+        "Dir::Cache": scratch,
+        "Acquire::Languages": "none",
+    }
+    apt = ["env", f"--chdir={scratch}", "apt-get", *(f"--option={name}={value}" for name, value in options.items())]
+    label = f"{', '.join(packages)} from Debian {suite}"
+    _run_for_download([*apt, "update", "--error-on=any"], label)
+    _run_for_download([*apt, "download", *packages], label)
+    for package in scratch.glob("*.deb"):
+        _run_for_download(["dpkg-deb", "--extract", str(package), str(root)], label)
+
+
+def _run_for_download(argv: list[str], label: str) -> None:
+    proxies = {name: value for name, value in os.environ.items() if name.endswith("_proxy")}
+    result = process.run(argv, deadline=_DOWNLOAD_SECONDS, env={**process.clean_environment(), **proxies})
+    if result.status != 0:
+        raise PreflightFailed(
+            f"cannot download {label}: {process.tail(result.stderr)}",
+            "check that apt-get update works and that debian-archive-keyring is up to date",
+        )

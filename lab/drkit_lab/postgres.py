@@ -1,0 +1,114 @@
+"""A temporary PostgreSQL server on loopback with password authentication."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.sources.postgres.client import programs
+from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.programs import START_SECONDS, unprivileged_user, wait_until_ready
+from drkit_lab.ports import free_port
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+
+_SUPERUSER = "postgres"
+_SETTINGS = {"fsync": "off", "shared_buffers": "256MB", "max_wal_size": "2GB"}
+
+
+@dataclass(frozen=True)
+class LabPostgres:
+    """A running server."""
+
+    major: int
+    bin_dir: Path
+    port: int
+    password: str
+
+    def dsn(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> Dsn:
+        """Return the connection parameters for a database."""
+        parameters = {"host": "127.0.0.1", "port": str(self.port), "user": user, "dbname": database}
+        return Dsn(parameters, self.password if password is None else password, trust_settings=True)
+
+    def address(self, database: str, *, user: str = _SUPERUSER, password: str | None = None) -> str:
+        """Return the connection URI for a database, including the password."""
+        secret = quote(self.password if password is None else password, safe="")
+        return f"postgresql://{quote(user, safe='')}:{secret}@127.0.0.1:{self.port}/{quote(database, safe='')}"
+
+
+def newest_major() -> int:
+    """Return the newest installed major version of the PostgreSQL server.
+
+    Raises:
+        PreflightFailed: no server is installed.
+    """
+    for major in range(30, 12, -1):
+        if programs.find_server_bin_dir(major) is not None:
+            return major
+    raise PreflightFailed(
+        "PostgreSQL server programs not found", "install them (Debian: postgresql), or run: make setup"
+    )
+
+
+@contextmanager
+def server(
+    directory: Path, major: int | None = None, settings: Mapping[str, str] | None = None
+) -> Iterator[LabPostgres]:
+    """Run a new server for the duration of the context.
+
+    Args:
+        directory: an existing directory for the data. The caller removes it.
+        major: the major version. Defaults to the newest installed one.
+        settings: additional settings for ``postgresql.conf``.
+    """
+    version = newest_major() if major is None else major
+    bin_dir = programs.find_server_bin_dir(version)
+    if bin_dir is None:
+        raise PreflightFailed(f"PostgreSQL {version} is not installed", f"install it (Debian: postgresql-{version})")
+    user = unprivileged_user()
+    home = directory / "postgres"
+    home.mkdir()
+    if user is not None:
+        shutil.chown(home, user)
+    instance = LabPostgres(version, bin_dir, free_port(), secrets.token_urlsafe(12))
+    _initdb(instance, home, user)
+    log = home / "log"
+    settings = {**_SETTINGS, **(settings or {}), "listen_addresses": "127.0.0.1", "port": str(instance.port)}
+    options = [argument for name, value in settings.items() for argument in ("-c", f"{name}={value}")]
+    with log.open("wb") as output:
+        postgres = process.spawn(
+            [str(bin_dir / "postgres"), "-D", str(home / "data"), "-k", str(home), *options],
+            env=process.clean_environment(),
+            stdout=output,
+            stderr=output,
+            user=user,
+            cwd=str(home),
+        )
+    try:
+        wait_until_ready(instance.dsn("postgres"), postgres, log)
+        yield instance
+    finally:
+        process.stop(postgres, grace_period=5.0)
+
+
+def _initdb(instance: LabPostgres, home: Path, user: str | None) -> None:
+    password_file = home / "password"
+    password_file.write_text(instance.password)
+    password_file.chmod(0o600)
+    if user is not None:
+        shutil.chown(password_file, user)
+    argv = [str(instance.bin_dir / "initdb"), "-D", str(home / "data"), "-U", _SUPERUSER, "-A", "scram-sha-256"]
+    argv += ["--pwfile", str(password_file), "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
+    result = process.run(argv, deadline=START_SECONDS, env=process.clean_environment(), user=user)
+    password_file.unlink()
+    if result.status != 0:
+        raise DrkitError(f"initdb failed for the lab's PostgreSQL\n{process.tail(result.stderr)}")

@@ -1,0 +1,64 @@
+"""A node image in which the pods' images are already unpacked, so that all nodes share one copy of them."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING
+
+from docker.types import Mount
+
+from drkit.common import process
+from drkit.common.errors import DrkitError
+from drkit_lab import containers
+from drkit_lab.image_build import image_exists, lock_image
+from drkit_lab.image_recipes import REPOSITORY
+from drkit_lab.k3s import standin_build
+from drkit_lab.topology import CAPABILITIES, UNCONFINED
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from docker import DockerClient
+
+    from drkit.common.progress import Reporter
+
+
+AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
+"""k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""
+
+_BUILD_SECONDS = 1800.0
+
+
+def preloaded_tag(node: str, archive: Path) -> str:
+    """Return the tag of a node image plus an archive, whose name must identify its content."""
+    digest = hashlib.sha256(f"{node} {archive.name}".encode()).hexdigest()
+    return f"{REPOSITORY}/preloaded-node:{digest[:12]}"
+
+
+def ensure_preloaded(engine: DockerClient, node: str, archive: Path, reporter: Reporter) -> str:
+    """Return the stand-in's node image with an archive's images unpacked. A Dockerfile may not mount, so commit it."""
+    tag = preloaded_tag(node, archive)
+    with lock_image("preloaded-node", reporter):
+        if image_exists(engine, tag):
+            return tag
+        command = engine.images.get(node).attrs["Config"]["Cmd"]
+        container = engine.containers.create(
+            node,
+            list(standin_build.PRELOAD_ARGV),
+            network_mode="none",
+            cap_add=list(CAPABILITIES),
+            security_opt=list(UNCONFINED),
+            mounts=[Mount("/var", None)],
+            tmpfs={"/run": ""},
+        )
+        try:
+            with reporter.task("building the image preloaded-node"):
+                containers.upload_file(container, AIRGAP_ARCHIVE, archive)
+                container.start()
+                if container.wait(timeout=_BUILD_SECONDS)["StatusCode"] != 0:
+                    output = process.tail(container.logs().decode(errors="replace"))
+                    raise DrkitError(f"cannot unpack the workload's images\n{output}", "check the free disk space")
+                container.commit(tag, conf={"Cmd": command})
+        finally:
+            container.remove(force=True, v=True)
+    return tag

@@ -1,0 +1,265 @@
+"""Stand-ins for a Storage Box: a real sshd on loopback, and the accounts of the lab's container.
+
+``run_borg_server`` serves only Borg. ``run_storage_box`` adds what the lab's image has: the SFTP port, the restricted
+shell, the connection limit and snapshots.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shlex
+import socket
+import sys
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from drkit.common import process
+from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.vault.borg import find_borg
+from drkit_lab.image_recipes import RECIPES_DIRECTORY
+from drkit_lab.ports import free_port
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Iterator
+
+
+BANNER = "drkit lab: a stand-in for a Storage Box"
+_SCRIPT = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/forced_commands.py"))
+_START_SECONDS = 15.0
+_PAM = Path("/etc/pam.d/sshd")
+_SSHD = "/usr/sbin/sshd"
+_PRIVILEGE_SEPARATION = Path("/run/sshd")
+"""Required by sshd when it runs as root, and missing on hosts where the service has never run."""
+
+BORG = "borg-1.4"
+"""The Borg 1.4 command on a Storage Box. A forced command overrides the client's ``--remote-path``."""
+
+
+@dataclass
+class BorgServer:
+    """A running sshd that serves Borg repositories, and the client's files for connecting to it."""
+
+    port: int
+    directory: Path
+    _sshd: subprocess.Popen[bytes] | None = None
+
+    @property
+    def storage(self) -> Path:
+        """The directory with the repositories."""
+        return self.directory / "storage"
+
+    @property
+    def key(self) -> Path:
+        """The client's private key."""
+        return self.directory / "client_key"
+
+    @property
+    def full_key(self) -> Path:
+        """A private key with full access, for servers on which ``key`` is append-only."""
+        return self.directory / "full_key"
+
+    @property
+    def known_hosts(self) -> Path:
+        return self.directory / "known_hosts"
+
+    def url(self, repository: str, port: int | None = None) -> str:
+        """Return a repository's URL. Pass ``port`` to connect through a proxy."""
+        user = pwd.getpwuid(os.geteuid()).pw_name
+        return f"ssh://{user}@127.0.0.1:{port or self.port}{self.storage}/{repository}"
+
+    def replace_host_key(self) -> None:
+        """Change the host key but not known_hosts, to simulate a man-in-the-middle attack."""
+        for file in self.directory.glob("host_key*"):
+            file.unlink()
+        generate_ssh_key(self.directory / "host_key")
+        self.restart()
+
+    def stop(self) -> None:
+        if self._sshd is not None:
+            process.stop(self._sshd)
+            self._sshd = None
+
+    def restart(self) -> None:
+        """Start or restart sshd."""
+        self.stop()
+        if os.geteuid() == 0:
+            _PRIVILEGE_SEPARATION.mkdir(mode=0o755, exist_ok=True)
+        with (self.directory / "sshd.log").open("ab") as log:
+            self._sshd = process.spawn(
+                [_SSHD, "-D", "-e", "-f", str(self.directory / "sshd_config")],
+                env=process.clean_environment(),
+                stdout=log,
+                stderr=log,
+            )
+        _wait_for_sshd(self.port, self._sshd, self.directory / "sshd.log")
+
+
+@contextmanager
+def run_borg_server(directory: Path, *, quota: str = "", append_only: bool = False) -> Iterator[BorgServer]:
+    """Serve Borg over SSH for the duration of the context.
+
+    Args:
+        directory: an existing directory; the caller removes it.
+        quota: the limit for each repository (``borg serve --storage-quota``), or empty for no limit.
+        append_only: whether to make ``key`` append-only and add ``full_key``.
+    """
+    server = BorgServer(free_port(), directory / "box")
+    _prepare(server)
+    serve = [find_borg(), "serve", "--restrict-to-path", str(server.storage)]
+    serve += ["--storage-quota", quota] if quota else []
+    allowed = [(server.key, [*serve, "--append-only"] if append_only else serve)]
+    if append_only:
+        generate_ssh_key(server.full_key)
+        allowed += [(server.full_key, serve)]
+    lines = [
+        f'restrict,command="{shlex.join(command)}" {key.with_suffix(".pub").read_text().strip()}\n'
+        for key, command in allowed
+    ]
+    (server.directory / "authorized_keys").write_text("".join(lines))
+    (server.directory / "sshd_config").write_text(_sshd_config(server))
+    try:
+        server.restart()
+        yield server
+    finally:
+        server.stop()
+
+
+@dataclass(kw_only=True)
+class LoopbackStorageBox(BorgServer):
+    """One account of a Storage Box. ``port`` stands for port 23, and ``full_key`` for the account's password."""
+
+    sftp_port: int
+
+    @property
+    def authorized_keys(self) -> Path:
+        """The account's keys, for both ports."""
+        return self.storage / ".ssh/authorized_keys"
+
+    def snapshot(self, name: str) -> Path:
+        """Take a read-only snapshot and return its directory."""
+        result = process.run([*_SCRIPT, "snapshot", str(self.storage), name], deadline=60)
+        if result.status != 0:
+            raise DrkitError(f"cannot take snapshot {name}: {process.tail(result.stderr)}")
+        return self.storage / ".zfs/snapshot" / name
+
+
+@contextmanager
+def run_storage_box(directory: Path) -> Iterator[LoopbackStorageBox]:
+    """Run a new account with its files in ``directory``. ``key`` exists, but is not installed yet."""
+    account = LoopbackStorageBox(free_port(), directory / "box", sftp_port=free_port())
+    _prepare(account)
+    generate_ssh_key(account.full_key)
+    account.authorized_keys.parent.mkdir()
+    account.authorized_keys.write_text(account.full_key.with_suffix(".pub").read_text())
+    # sshd runs only programs that root owns.
+    keys = shlex.join(["/usr/bin/env", *_SCRIPT, "keys", str(account.storage)])
+    connections = shlex.quote(str(account.directory / "connections"))
+    lines = [
+        f"Port {account.sftp_port}",
+        f"SetEnv HOME={account.directory} BORG_SELFTEST=disabled PATH={Path(find_borg()).parent}:{os.defpath}",
+        _sshd_config(account),
+        "Subsystem sftp /usr/lib/openssh/sftp-server",
+        f"AuthorizedKeysCommandUser {pwd.getpwuid(os.geteuid()).pw_name}",
+        f"AuthorizedKeysCommand {keys} shell {connections}",
+        f"Match LocalPort {account.sftp_port}",
+        f"AuthorizedKeysCommand {keys} sftp {connections}",
+    ]
+    (account.directory / "sshd_config").write_text("\n".join([*lines, ""]))
+    try:
+        account.restart()
+        yield account
+    finally:
+        account.stop()
+
+
+def _prepare(server: BorgServer) -> None:
+    if not Path(_SSHD).exists():
+        raise PreflightFailed("sshd not found", "install it (Debian: openssh-server), or run: make setup")
+    server.storage.mkdir(parents=True)
+    generate_ssh_key(server.directory / "host_key")
+    generate_ssh_key(server.key)
+    host = (server.directory / "host_key.pub").read_text().split()
+    server.known_hosts.write_text(f"[127.0.0.1]:{server.port} {host[0]} {host[1]}\n")
+
+
+def _sshd_config(server: BorgServer) -> str:
+    return "\n".join(
+        [
+            f"# {BANNER}",
+            f"Port {server.port}",
+            "ListenAddress 127.0.0.1",
+            f"HostKey {server.directory / 'host_key'}",
+            f"AuthorizedKeysFile {server.directory / 'authorized_keys'}",
+            f"PidFile {server.directory / 'sshd.pid'}",
+            "PubkeyAuthentication yes",
+            "PasswordAuthentication no",
+            "KbdInteractiveAuthentication no",
+            "PermitRootLogin prohibit-password",
+            # Without PAM, sshd treats an account without a password ("!" in shadow) as locked.
+            f"UsePAM {'yes' if os.geteuid() == 0 and _PAM.exists() else 'no'}",
+            # The directory may be below a world-writable one, such as /tmp.
+            "StrictModes no",
+            "PrintMotd no",
+            # Skip the user's shell startup files, which can be slow. A Storage Box has none.
+            # Borg's self-test would add half to the time that each `borg serve` takes to start.
+            f"SetEnv HOME={server.directory} BORG_SELFTEST=disabled",
+            "MaxStartups 50",
+            "",
+        ]
+    )
+
+
+def generate_ssh_key(key: Path, comment: str = "drkit-lab") -> None:
+    """Write a new Ed25519 key pair without a passphrase."""
+    argv = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", comment, "-f", str(key)]
+    result = process.run(argv, deadline=30, env=process.clean_environment())
+    if result.status != 0:
+        raise DrkitError(f"ssh-keygen failed\n{process.tail(result.stderr)}")
+
+
+def _wait_for_sshd(port: int, sshd: subprocess.Popen[bytes], log: Path) -> None:
+    deadline = time.monotonic() + _START_SECONDS
+    while sshd.poll() is None and time.monotonic() < deadline:
+        with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1) as connection:
+            if connection.recv(4) == b"SSH-":
+                return
+        time.sleep(0.02)
+    raise DrkitError(f"the lab's sshd did not start\n{process.tail(log.read_text())}")
+
+
+@dataclass(frozen=True)
+class LabSubAccount:
+    """A Storage Box sub-account. ``quota`` limits each repository (``borg serve --storage-quota``)."""
+
+    user: str
+    quota: str
+
+    @property
+    def home(self) -> str:
+        """The directory in the container. The account sees it as ``/home``."""
+        return f"/home/{self.user}"
+
+    def url(self, address: str, port: int, repository: str) -> str:
+        return f"ssh://{self.user}@{address}:{port}/./{repository}"
+
+    def authorized_keys(self, append_only: str, full: str) -> str:
+        """Return the authorized_keys file for an append-only key (backup) and a full-access key (prune)."""
+        return self._line(append_only, "--append-only") + self._line(full)
+
+    def _line(self, public_key: str, *options: str) -> str:
+        serve = [BORG, "serve", *options, "--restrict-to-path", "/home", "--storage-quota", self.quota]
+        return f'restrict,command="{shlex.join(serve)}" {public_key.strip()}\n'
+
+
+BACKUP_ACCOUNT = LabSubAccount("u1-sub1", "20G")
+"""The account of the lab's own ``drkit.yaml``."""
+
+SMALL_ACCOUNT = LabSubAccount("u1-sub2", "10M")
+"""An account for rehearsing an exceeded quota."""
+
+ACCOUNTS = (BACKUP_ACCOUNT, SMALL_ACCOUNT)

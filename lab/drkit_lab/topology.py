@@ -1,0 +1,303 @@
+"""A lab's specification, and the containers, addresses and volumes derived from it. No I/O."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from drkit.common.errors import UsageError
+from drkit_lab.docker_engine import LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from ipaddress import IPv4Network
+
+
+_NAME = re.compile(r"[a-z][a-z0-9-]{0,30}[a-z0-9]|[a-z]")
+MAX_SERVERS = 9
+MAX_AGENTS = 50
+MAX_GIB = 4096
+
+ROLE_LABEL = f"{LABEL}.role"
+MEMBER_LABEL = f"{LABEL}.member"
+
+CAPABILITIES = (
+    *("AUDIT_CONTROL", "AUDIT_READ", "BLOCK_SUSPEND", "DAC_READ_SEARCH", "IPC_LOCK", "IPC_OWNER", "LEASE"),
+    *("LINUX_IMMUTABLE", "MAC_ADMIN", "MAC_OVERRIDE", "NET_ADMIN", "NET_BROADCAST", "SYSLOG", "SYS_ADMIN", "SYS_BOOT"),
+    *("SYS_MODULE", "SYS_NICE", "SYS_PACCT", "SYS_PTRACE", "SYS_RAWIO", "SYS_TTY_CONFIG", "WAKE_ALARM"),
+)
+"""The capabilities that a node needs in addition to Docker's defaults.
+
+``--privileged`` fails if root itself is missing a capability (SYS_RESOURCE in many virtual machines). Docker 20.10
+rejects BPF, PERFMON and CHECKPOINT_RESTORE, and SYS_TIME would allow setting the host's clock.
+"""
+
+UNCONFINED = ("seccomp=unconfined", "apparmor=unconfined")
+
+DISK_VARIABLE = "LAB_DISK_GIB"
+"""Passes the size of ``/var/lib/rancher`` to lab-init."""
+_LOOP_DEVICE_RULES = ("c 10:237 rwm", "b 7:* rwm")
+"""Device rules for ``/dev/loop-control`` and ``/dev/loop*`` (Linux: devices.txt)."""
+
+BOX_PORT = 23
+SSH_PORT = 22
+DNS_PORT = 53
+DATABASE_PORT = 5432
+
+NODE_IMAGE = "node"
+
+SPARE_OCTETS = range(200, 255)
+"""Reserved for containers that are added to a running lab."""
+
+
+class LabDatastore(StrEnum):
+    """The k3s datastores that a lab supports."""
+
+    ETCD = "etcd"
+    SQLITE = "sqlite"
+    POSTGRES = "postgres"
+
+
+@dataclass(frozen=True)
+class LabSpec:
+    """The name, size and components of a lab.
+
+    Attributes:
+        k3s: the digest of a user-supplied binary, the name of a pulled image, or empty for the stand-in.
+        memory: each node's memory limit in GiB, or 0 for no limit.
+        disk: the size of each node's k3s data directory in GiB, or 0 for no limit.
+
+    Raises:
+        UsageError: a value is invalid.
+    """
+
+    name: str = "lab"
+    servers: int = 1
+    agents: int = 2
+    datastore: LabDatastore = LabDatastore.ETCD
+    k3s: str = ""
+    memory: int = 0
+    disk: int = 0
+
+    def __post_init__(self) -> None:
+        if not _NAME.fullmatch(self.name):
+            raise UsageError(
+                f"invalid lab name {self.name!r}",
+                "use up to 32 lower-case letters, digits and hyphens, beginning with a letter",
+            )
+        if not 1 <= self.servers <= MAX_SERVERS or not 0 <= self.agents <= MAX_AGENTS:
+            raise UsageError(
+                f"cannot create a lab with {self.servers} servers and {self.agents} agents",
+                f"use 1 to {MAX_SERVERS} servers and 0 to {MAX_AGENTS} agents",
+            )
+        if self.datastore is LabDatastore.SQLITE and self.servers > 1:
+            raise UsageError(
+                "the SQLite datastore supports only one server",
+                "use --servers 1 or --datastore etcd",
+            )
+        if not (0 <= self.memory <= MAX_GIB and 0 <= self.disk <= MAX_GIB):
+            raise UsageError(
+                f"cannot create nodes with {self.memory} GiB of memory and a disk of {self.disk} GiB",
+                f"use 1 to {MAX_GIB} GiB, or 0 for no limit",
+            )
+
+    def __str__(self) -> str:
+        k3s = f"the custom k3s {self.k3s}" if self.k3s else "the stand-in for k3s"
+        if self.k3s_image:
+            k3s = self.k3s_image
+        limits = [f"{self.memory} GiB of memory"] if self.memory else []
+        limits += [f"a disk of {self.disk} GiB"] if self.disk else []
+        per_node = f", each node with {' and '.join(limits)}" if limits else ""
+        return f"{self.servers} servers, {self.agents} agents, {self.datastore}, and {k3s}{per_node}"
+
+    @property
+    def k3s_image(self) -> str | None:
+        """The image that the nodes' k3s comes from, if it was pulled."""
+        return self.k3s if "/" in self.k3s else None
+
+    @property
+    def needs_kine(self) -> bool:
+        """Whether the datastore is an SQL database, which k3s reaches through kine."""
+        return self.datastore is not LabDatastore.ETCD
+
+    def server_names(self) -> tuple[str, ...]:
+        """Return the names of the control plane nodes. The first one initializes the cluster."""
+        return tuple(f"server-{number}" for number in range(1, self.servers + 1))
+
+    def agent_names(self) -> tuple[str, ...]:
+        return tuple(f"agent-{number}" for number in range(1, self.agents + 1))
+
+
+class ContainerRole(StrEnum):
+    """The purpose of a container in a lab."""
+
+    SERVER = "server"
+    AGENT = "agent"
+    BOX = "box"
+    BALANCER = "balancer"
+    DNS = "dns"
+    DATABASE = "database"
+
+    @property
+    def is_node(self) -> bool:
+        return self in {ContainerRole.SERVER, ContainerRole.AGENT}
+
+    @property
+    def image(self) -> str:
+        """The name of the role's image recipe."""
+        return NODE_IMAGE if self.is_node else str(self)
+
+
+_LAST_OCTET = {
+    ContainerRole.DNS: 2,
+    ContainerRole.BOX: 3,
+    ContainerRole.BALANCER: 4,
+    ContainerRole.DATABASE: 5,
+    ContainerRole.SERVER: 10,
+    ContainerRole.AGENT: 100,
+}
+"""A node's number is added to its role's value."""
+
+_VOLUMES = {
+    # Persistent state. containerd's overlay mounts also cannot be nested in the container's own overlay.
+    ContainerRole.SERVER: {"var": "/var", "rancher": "/etc/rancher"},
+    ContainerRole.AGENT: {"var": "/var", "rancher": "/etc/rancher"},
+    ContainerRole.BOX: {"home": "/home", "host": "/var/lib/lab"},
+    ContainerRole.DATABASE: {"data": "/var/lib/postgresql"},
+}
+
+
+@dataclass(frozen=True)
+class LabContainer:
+    """The specification of a container. ``name`` is its Docker name and ``member`` its hostname."""
+
+    name: str
+    member: str
+    role: ContainerRole
+    address: str
+    volumes: Mapping[str, str]
+    """The mount point of each volume, by name."""
+    labels: Mapping[str, str]
+    memory: int = 0
+    """The memory limit in bytes, or 0 for no limit."""
+    disk: int = 0
+    """The size of k3s's data directory in GiB, or 0 for no limit."""
+
+    @property
+    def tmpfs(self) -> Mapping[str, str]:
+        """The tmpfs mount points and their options."""
+        return {"/run": "exec", "/run/lock": "", "/tmp": ""} if self.role.is_node else {}  # noqa: S108 - in a container
+
+    @property
+    def capabilities(self) -> tuple[str, ...]:
+        return CAPABILITIES if self.role.is_node else ()
+
+    @property
+    def devices(self) -> tuple[str, ...]:
+        """Additional device cgroup rules. lab-init creates the device files."""
+        return _LOOP_DEVICE_RULES if self.disk and self.role.is_node else ()
+
+    @property
+    def security_options(self) -> tuple[str, ...]:
+        """Options that lift Docker's default profiles, which forbid mounts, namespaces and firewall rules."""
+        return UNCONFINED if self.role.is_node else ()
+
+
+@dataclass(frozen=True)
+class LabTopology:
+    """The network and containers of a lab."""
+
+    spec: LabSpec
+    subnet: IPv4Network
+    containers: tuple[LabContainer, ...]
+
+    @property
+    def network(self) -> str:
+        """The name of the Docker network."""
+        return docker_name(self.spec.name)
+
+    def by_role(self, *roles: ContainerRole) -> tuple[LabContainer, ...]:
+        return tuple(container for container in self.containers if container.role in roles)
+
+    def first(self, role: ContainerRole) -> LabContainer:
+        """Return the first container with a role."""
+        return self.by_role(role)[0]
+
+    @property
+    def nodes(self) -> tuple[LabContainer, ...]:
+        """The cluster's nodes, servers first."""
+        return self.by_role(ContainerRole.SERVER, ContainerRole.AGENT)
+
+    @property
+    def ingress(self) -> tuple[LabContainer, ...]:
+        """The load balancer's targets: the agents, or the servers if there are no agents."""
+        return self.by_role(ContainerRole.AGENT) or self.by_role(ContainerRole.SERVER)
+
+    @property
+    def zone(self) -> str:
+        """The lab's DNS zone, below the reserved top-level domain ``test`` (RFC 6761)."""
+        return f"{self.spec.name}.test"
+
+
+def docker_name(lab: str, *parts: str) -> str:
+    """Return the Docker name of a lab's network, container or volume."""
+    return "-".join(["drkit-lab", lab, *parts])
+
+
+def plan_topology(spec: LabSpec, subnet: IPv4Network) -> LabTopology:
+    """Return the topology for a spec in a /24 subnet."""
+    return LabTopology(spec, subnet, tuple(_container(spec, subnet, *member) for member in _members(spec)))
+
+
+def required_recipes(spec: LabSpec) -> list[str]:
+    """Return the names of the image recipes that a lab needs."""
+    return sorted({role.image for role, _, _ in _members(spec)})
+
+
+def extra_container(
+    lab: LabTopology, role: ContainerRole, member: str, address: str, volume_id: str, labels: Mapping[str, str]
+) -> LabContainer:
+    """Return the specification of a container to add to a running lab.
+
+    Args:
+        address: an unused address in ``SPARE_OCTETS``.
+        volume_id: distinguishes the volumes from those of an earlier container with the same name.
+    """
+    name = lab.spec.name
+    return LabContainer(
+        name=docker_name(name, member),
+        member=member,
+        role=role,
+        address=address,
+        volumes={docker_name(name, member, volume_id, part): path for part, path in _VOLUMES.get(role, {}).items()},
+        labels={**labels, LABEL: name, ROLE_LABEL: str(role), MEMBER_LABEL: member},
+        **_resource_limits(lab.spec, role),
+    )
+
+
+def _members(spec: LabSpec) -> list[tuple[ContainerRole, str, int]]:
+    members = [(ContainerRole.DNS, "dns", 0), (ContainerRole.BOX, "box", 0), (ContainerRole.BALANCER, "balancer", 0)]
+    if spec.datastore is LabDatastore.POSTGRES:
+        members.append((ContainerRole.DATABASE, "database", 0))
+    members += [(ContainerRole.SERVER, name, number) for number, name in enumerate(spec.server_names(), 1)]
+    members += [(ContainerRole.AGENT, name, number) for number, name in enumerate(spec.agent_names(), 1)]
+    return members
+
+
+def _container(spec: LabSpec, subnet: IPv4Network, role: ContainerRole, member: str, number: int) -> LabContainer:
+    lab = spec.name
+    return LabContainer(
+        name=docker_name(lab, member),
+        member=member,
+        role=role,
+        address=str(subnet[_LAST_OCTET[role] + number]),
+        volumes={docker_name(lab, member, part): path for part, path in _VOLUMES.get(role, {}).items()},
+        labels={LABEL: lab, ROLE_LABEL: str(role), MEMBER_LABEL: member},
+        **_resource_limits(spec, role),
+    )
+
+
+def _resource_limits(spec: LabSpec, role: ContainerRole) -> dict[str, int]:
+    return {"memory": spec.memory * 2**30, "disk": spec.disk} if role.is_node else {}
