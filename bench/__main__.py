@@ -9,10 +9,11 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 
@@ -32,10 +33,6 @@ from bench.figures import RESULTS, Figure, Results, describe_machine, print_tabl
 from bench.testbed import SETTINGS, Testbed, borg, start_testbed
 from drkit import __version__
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 PARTS = ("help", "backup", "restore", "rpo", "points", "manifests", "apply", "cluster", "rebuild", "probes")
 LAB_PARTS = ("cluster", "rebuild")

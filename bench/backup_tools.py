@@ -7,19 +7,15 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-from bench.meter import Program
+from bench.meter import Measurement, Pipeline, Program
 from bench.testbed import DATABASES, PASSPHRASE, SPARE, TINY, Testbed, borg
 from drkit.common import process
 from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import DrkitError
 from drkit.vault.borg import default_encryption
 from drkit.vault.points.archive_names import slug
-
-if TYPE_CHECKING:
-    from bench.meter import Measurement, Pipeline
-
 
 BORGMATIC_VERSION = "2.1.10"
 ROOT = Path(__file__).parent.parent

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from bench.figures import MEGABYTES, Figure
+from bench.figures import MEGABYTES, Figure, Results
 from bench.labs import DRKIT, temporary_lab
 from bench.meter import Program
+from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
 from drkit_lab.generated_files import write_separate_config
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.figures import Results
-    from bench.testbed import Testbed
-
 
 FIRST, AGAIN = "first full backup", "repeat full backup"
 _TARGET_SECONDS = 10.0

@@ -7,20 +7,14 @@ from __future__ import annotations
 
 import json
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from bench.backup_tools import run
-from bench.figures import SECONDS, Figure
+from bench.figures import SECONDS, Figure, Results
 from bench.labs import DRKIT, lab_environment
 from bench.meter import Program
+from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.figures import Results
-    from bench.testbed import Testbed
-
 
 MODES = ("etcd", "manifests")
 _TARGET_SECONDS = 300.0

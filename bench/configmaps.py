@@ -5,17 +5,13 @@ from __future__ import annotations
 import json
 import random
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import urllib3
 
-from drkit.cluster.kube.kubeconfig import CredentialProvider
+from drkit.cluster.kube.kubeconfig import ApiAccess, CredentialProvider
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-
 
 _NAMESPACES = 10
 _WRITERS = 8

@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
-from bench.backup_tools import Borgmatic, Drkit, DumpOnly, ShellPipeline, default_compression
-from bench.figures import MEGABYTES, TIMES, Figure
-from bench.testbed import DATABASES, dump_to_file, update_rows
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from bench.backup_tools import Tool
-    from bench.figures import Results
-    from bench.testbed import Testbed
-
+from bench.backup_tools import Borgmatic, Drkit, DumpOnly, ShellPipeline, Tool, default_compression
+from bench.figures import MEGABYTES, TIMES, Figure, Results
+from bench.testbed import DATABASES, Testbed, dump_to_file, update_rows
 
 FIRST, UNCHANGED, CHANGED = "first run", "unchanged", "1 % changed"
 _INIT_SECONDS = "init_seconds"

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from bench.backup_tools import Borgmatic, Drkit, default_compression
-from bench.meter import Program
-from bench.testbed import DATABASES, SPARE, borg, create_accounts, dump_to_file
+from bench.figures import Figure, Results
+from bench.meter import Pipeline, Program
+from bench.testbed import DATABASES, SPARE, Testbed, borg, create_accounts, dump_to_file
 from drkit.common.errors import DrkitError
 from drkit.sources.postgres.load.pg_restore import SESSION_OPTIONS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bench.figures import Figure, Results
-    from bench.meter import Pipeline
-    from bench.testbed import Testbed
-
 
 RESTORE = "restore"
 FROM_FILE, FROM_FILE_ANALYZED = "pg_restore --jobs 2 from a file", "pg_restore --jobs 2 from a file, analyze"

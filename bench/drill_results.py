@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
 from bench.figures import RESULTS
 from drkit.common import state
 from drkit.drill.resolved_scenario import CONTROL
-from drkit.drill.verdict import INVALID
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.drill.verdict import ProbeSeries, Verdict
-
+from drkit.drill.verdict import INVALID, ProbeSeries, Verdict
 
 _RESULTS_FILE = RESULTS / "drills.json"
 PROBE_LABELS = {"http": "HTTP", "sql-write": "write", "sql-read": "read", "dns": "DNS", "kube-api": "API", "tcp": "TCP"}

@@ -15,9 +15,11 @@ import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 from bench import drill_results
 from bench.backup_tools import ROOT, run
@@ -27,14 +29,7 @@ from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.drill import history
 from drkit.drill.report.trend import RECENT_RUNS
 from drkit.drill.scenario_files import bundled_dir
-from drkit.drill.verdict import EXIT_CODES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
-
-    from drkit.drill.verdict import Verdict
-
+from drkit.drill.verdict import EXIT_CODES, Verdict
 
 SETTINGS = ("15/10/3", "3/1/3")
 """Health checks as ``interval/timeout/retries``: Hetzner's default, and the fastest that Hetzner accepts."""

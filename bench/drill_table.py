@@ -7,16 +7,11 @@ exceeds the window.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
-from typing import TYPE_CHECKING
 
-from bench.drill_results import PROBE_LABELS, check_interval, load_runs
+from bench.drill_results import PROBE_LABELS, DrillRunSummary, check_interval, load_runs
 from drkit.drill.report.trend import RECENT_RUNS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from bench.drill_results import DrillRunSummary
 
 
 def rows(runs: Iterable[DrillRunSummary]) -> Iterator[str]:

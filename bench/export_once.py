@@ -5,16 +5,12 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube.client import connect
-from drkit.cluster.kube.kubeconfig import load_kubeconfig
+from drkit.cluster.kube.kubeconfig import ApiAccess, load_kubeconfig
 from drkit.common.errors import DrkitError
 from drkit.sources.objects.objects_source import ManifestsSource
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-
 
 _BLOCK = 256 * 1024
 

@@ -6,16 +6,13 @@ import json
 import os
 import platform
 import statistics
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from bench.meter import Measurement
-
+from bench.meter import Measurement
 
 RESULTS = Path(__file__).parent / "results"
 SECONDS = " s"

@@ -5,20 +5,15 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.backup_tools import run
-from drkit_lab.control_plane import control_plane
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.testbed import Testbed
-    from drkit_lab.control_plane import ControlPlane
-
+from bench.testbed import Testbed
+from drkit_lab.control_plane import ControlPlane, control_plane
 
 DRKIT = str(Path(sys.executable).with_name("drkit"))
 _LAB_SECONDS = 3600.0

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import json
 import shutil
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 from bench.backup_tools import Drkit, run
+from bench.figures import Figure, Results
 from bench.meter import Program
-from bench.testbed import PASSPHRASE, TINY, borg
+from bench.testbed import PASSPHRASE, TINY, Testbed, borg
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from bench.figures import Figure, Results
-    from bench.testbed import Testbed
-
 
 WARM, COLD = "points, warm caches", "points, cold caches"
 HELP = "--help"

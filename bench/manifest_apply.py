@@ -7,28 +7,22 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import TYPE_CHECKING, cast
+from collections.abc import Sequence
+from pathlib import Path
+from typing import cast
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
 from bench.export_once import export
-from bench.figures import MEGABYTES, Figure
+from bench.figures import MEGABYTES, Figure, Results
 from bench.labs import temporary_control_plane
-from bench.meter import Program
+from bench.meter import Measurement, Program
+from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
+from drkit.common.source_details import SourceDetails
 from drkit.sources.objects import read_export
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from bench.figures import Results
-    from bench.meter import Measurement
-    from bench.testbed import Testbed
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.objects.apply_order import TypedObject
-    from drkit_lab.control_plane import ControlPlane
-
+from drkit.sources.objects.apply_order import TypedObject
+from drkit_lab.control_plane import ControlPlane
 
 APPLY, MANY, FIFTH = "apply", "apply of many", "apply of a fifth"
 BARE = "8 bare PATCH requests at once"

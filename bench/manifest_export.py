@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from bench.backup_tools import ROOT
 from bench.configmaps import ConfigMapGenerator
-from bench.figures import MEGABYTES, Figure
+from bench.figures import MEGABYTES, Figure, Results
 from bench.labs import temporary_control_plane
 from bench.meter import Program
+from bench.testbed import Testbed
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.figures import Results
-    from bench.testbed import Testbed
-
 
 EXPORT, MANY = "export", "export of many"
 KUBECTL = "kubectl get -A -o yaml"

@@ -8,18 +8,15 @@ import subprocess
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
-from typing import IO, TYPE_CHECKING, Any
+from pathlib import Path
+from typing import IO, Any
 
 from bench.procfs import machine_cpu_seconds, peak_memory, process_tree, tree_cpu_seconds
 from drkit.common import process
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
 
 CORES = 2
 """Total CPU time divided by this number is the ideal duration on two cores."""

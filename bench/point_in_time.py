@@ -9,17 +9,17 @@ import shutil
 import signal
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from bench.backup_tools import run
-from bench.figures import SECONDS, TIMES, Figure
-from bench.testbed import PASSPHRASE, SETTINGS, SPARE, create_accounts, dump_to_file
+from bench.figures import SECONDS, TIMES, Figure, Results
+from bench.testbed import PASSPHRASE, SETTINGS, SPARE, Testbed, create_accounts, dump_to_file
 from drkit.common import process
 from drkit.common.config.loader import load_config
 from drkit.common.errors import DrkitError
@@ -29,13 +29,6 @@ from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS, WalSpool
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.vault.borg import open_vaults
 from drkit_lab import postgres
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from bench.figures import Results
-    from bench.testbed import Testbed
-
 
 _NAME = "shop"
 _PHYSICAL, _RPO = "physical restore", "rpo"

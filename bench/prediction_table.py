@@ -7,17 +7,11 @@ kind matched its prediction within the sum of the prediction error and the measu
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
-from typing import TYPE_CHECKING
 
-from bench.drill_results import PROBE_LABELS, check_interval, load_runs
+from bench.drill_results import PROBE_LABELS, DrillRunSummary, WorstProbe, check_interval, load_runs
 from drkit.drill.report.trend import RECENT_RUNS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from bench.drill_results import DrillRunSummary, WorstProbe
-
 
 _HEADER = ("scenario", "checks", "probe", "predicted", "measured: median", "worst", "inside the error bar")
 

@@ -10,17 +10,14 @@ import asyncio
 import json
 import ssl
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import dns.message
 import dns.rrset
 
 from drkit_lab.workload.artifacts import generate_certificate
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 NAME = "target.bench"
 _HTTP_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 15\r\n\r\n" + b'{"status":"ok"}'

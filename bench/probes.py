@@ -10,22 +10,25 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from bench.backup_tools import ROOT
-from bench.figures import Figure
+from bench.figures import Figure, Results
 from bench.probe_targets import NAME
+from bench.testbed import Testbed
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS
 from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import (
+    AnyRequest,
     ConfiguredProbe,
     ControlRequest,
     DnsRequest,
@@ -37,14 +40,6 @@ from drkit.drill.probes.prober_config import (
 )
 from drkit.drill.record import OK, ProbeResult, ProberUsage, Recorder, read_record
 from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, Probe
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from bench.figures import Results
-    from bench.testbed import Testbed
-    from drkit.drill.probes.prober_config import AnyRequest
-
 
 CASE = "probes"
 _INTERVAL = 0.02

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from bench.meter import Meter
 from drkit.common import process
@@ -16,14 +16,8 @@ from drkit.common.errors import DrkitError
 from drkit.sources.postgres.client import programs
 from drkit.vault.borg import find_borg
 from drkit_lab import postgres as lab_postgres
-from drkit_lab.storage_box_server import run_borg_server
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 
 DATABASES = ("one", "two")
 TINY = "tiny"

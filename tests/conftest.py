@@ -9,10 +9,12 @@ import re
 import shutil
 import signal
 import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 from hypothesis import HealthCheck, settings
 from psycopg import sql
 
@@ -21,8 +23,9 @@ from drkit.common.progress import LOG_FORMAT_VARIABLE
 from drkit.sources.postgres.restore.staging_database import staging_name
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.docker_engine import connect
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.releases import STAND_IN_DEPLOYMENT
-from drkit_lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.hetzner import hetzner_openapi
 from tests.support.lab.cluster_queries import get_object
 from tests.support.lab.lab_commands import LabUser
@@ -30,15 +33,6 @@ from tests.support.postgres import stand_in_image
 from tests.support.security.simulation import Simulation
 from tests.support.site import Site
 from tests.support.stages import not_applicable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from docker import DockerClient
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-
 
 pytest_plugins = ["tests.support.stages"]
 

@@ -9,12 +9,15 @@ import inspect
 import json
 import os
 import re
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer.main
 from markdown_it import MarkdownIt
-from mkdocs.structure.files import File
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
@@ -22,14 +25,6 @@ from drkit.cli.main import app
 from drkit.common.config.model import Config, field_descriptions, nested_models
 from drkit.common.config.sections import Secret
 from drkit.common.errors import EXIT_CODES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from mkdocs.config.defaults import MkDocsConfig
-    from mkdocs.structure.files import Files
-    from mkdocs.structure.pages import Page
-
 
 ROOT = Path(__file__).resolve().parents[1]
 _INCLUDED = (

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from drkit.audit.rules.rule import SEVERITIES, shell_command
+from drkit.audit.evaluate import AuditResult
+from drkit.audit.outage_model import OutagePrediction
+from drkit.audit.predict import OutageRow
+from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding, Fix, shell_command
+from drkit.audit.runbook_pages import RunbookPage
 from drkit.common.html import html_start, render_markdown
 from drkit.common.text_format import escape_html, format_table, printable, printable_json
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.audit.evaluate import AuditResult
-    from drkit.audit.outage_model import OutagePrediction
-    from drkit.audit.predict import OutageRow
-    from drkit.audit.rules.rule import AuditRule, Finding, Fix
-    from drkit.audit.runbook_pages import RunbookPage
-
 
 _STYLE = Path(__file__).with_name("audit_report.css")
 

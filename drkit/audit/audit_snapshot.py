@@ -5,18 +5,14 @@ Of a Secret, a snapshot keeps only certificate dates and the PostgreSQL services
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from datetime import datetime
+from typing import Any, Final
 
+from drkit.cluster.declared_patches import PatchResult
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from datetime import datetime
-
-    from drkit.cluster.declared_patches import PatchResult
-    from drkit.cluster.kube.api import Object, Resource
-
+from drkit.cluster.kube.api import Object, Resource
 
 INGRESSES: Final = "ingresses.networking.k8s.io"
 KINDS: Final = (

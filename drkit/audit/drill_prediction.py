@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from drkit.audit import k3s_servers
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.failure_paths import find_coredns
 from drkit.audit.from_live_cluster import collect_objects, with_provider, with_secret_services
 from drkit.audit.outage_model import RO, RW
 from drkit.audit.predict import predict_probes, target_for_probe
 from drkit.audit.settings import read_settings
 from drkit.audit.settings.request_routing import workload_for_service
+from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.nodes.node import Node
 from drkit.common.clock import SystemClock
-from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, DrillPrediction, RequestPath
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
-    from drkit.drill.resolved_scenario import Drill, Probe
+from drkit.common.config.model import Config
+from drkit.drill.resolved_scenario import API_SERVICE, DNS, HTTP, KUBE_API, Drill, DrillPrediction, Probe, RequestPath
 
 
 def predict_drill(

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from drkit.audit.audit_snapshot import BALANCER, is_etcd_member, is_server
+from drkit.audit.audit_snapshot import BALANCER, AuditSnapshot, is_etcd_member, is_server
 from drkit.audit.predict import OutageRow, predict_outage_table
 from drkit.audit.rules import RuleResult, check_rules
-from drkit.audit.rules.rule import SEVERITIES
+from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding
 from drkit.audit.settings import read_settings
-from drkit.audit.settings.timing_model import apply_overrides
+from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings, apply_overrides
 from drkit.cluster.kube import fields
 from drkit.common.clock import format_timestamp
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.rules.rule import AuditRule, Finding
-    from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings
-
 
 LEVEL_TITLES: Final = (
     "a single node",

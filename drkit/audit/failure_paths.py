@@ -6,8 +6,6 @@ through kube-proxy on other nodes has the same outage as the application.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from drkit.audit import outage_model
 from drkit.audit.outage_model import (
     DRAINED,
@@ -26,12 +24,9 @@ from drkit.audit.outage_model import (
     as_optional,
     until_reverted,
 )
+from drkit.audit.settings.timing_model import DatabaseTiming, PoolerTiming, TimingSettings, WorkloadTiming
 from drkit.drill.resolved_scenario import SQL_WRITE
 from drkit.drill.verdict import BALANCER, DETECTION, ENDPOINTS, PROMOTION, RECONNECTION, REPLICATION, RESCHEDULING
-
-if TYPE_CHECKING:
-    from drkit.audit.settings.timing_model import DatabaseTiming, PoolerTiming, TimingSettings, WorkloadTiming
-
 
 _TARGET_UPDATE = DurationRange(0, 1)
 """Time until a load balancer applies a change of its targets."""

@@ -5,9 +5,11 @@ A part that cannot be collected is marked as unknown, with the reason.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from datetime import datetime
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 from drkit.audit import k3s_servers
@@ -32,10 +34,12 @@ from drkit.audit.settings import request_routing
 from drkit.cluster import addons, cnpg
 from drkit.cluster.declared_patches import FORBIDDEN, check_patches
 from drkit.cluster.kube import connect, fields
-from drkit.cluster.kube.api import get_if_exists, list_items
+from drkit.cluster.kube.api import KubeApi, KubeClient, Object, get_if_exists, list_items
+from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.nodes import inventory
 from drkit.common.clock import parse_timestamp
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, KubeRefused, NoRepository, SourceFailed
 from drkit.providers.hetzner.project import cloud_endpoint, read_project, select_cluster_resources
@@ -43,20 +47,11 @@ from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog, open_descriptor, read_catalog
+from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.recoverability import assess_recoverability
 from drkit.vault.points.selection import backup_group
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from datetime import datetime
-
-    from drkit.cluster.kube.api import KubeApi, KubeClient, Object
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.common.config.model import Config
-    from drkit.vault.points.descriptor import Descriptor
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Vault
 
 _POSTGRES_PORT: Final = 5432
 _LAG_QUERY: Final = """select application_name, coalesce(extract(epoch from replay_lag), 0)::float8 as seconds,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.audit import k3s_servers
 from drkit.audit.audit_snapshot import (
@@ -19,30 +20,24 @@ from drkit.audit.audit_snapshot import (
     PROVIDER,
     REPLICATION,
     AuditSnapshot,
+    CertificateInfo,
     is_server,
     qualified_kind,
 )
 from drkit.audit.settings import request_routing
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import NoSuchPoint
 from drkit.common.tar import EntryType, read_tar
 from drkit.sources.objects import read_export
 from drkit.vault.points import archive_reader, catalog
 from drkit.vault.points.archive_reader import open_checked
-from drkit.vault.points.point import SourceCopies
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.audit.audit_snapshot import CertificateInfo
-    from drkit.cluster.kube.api import Object
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.point import Point, SourceCopies
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Vault
 
 _MANIFESTS: Final = "manifests"
 _NO_CERTIFICATES: Final = "the server files of this recovery point contain no certificates"

@@ -5,37 +5,31 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from cryptography.x509 import Certificate
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.audit.audit_snapshot import CERTIFICATES, DATASTORE, ETCD, AuditSnapshot, CertificateInfo, EtcdUsage
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import ClusterMember, connect_node
 from drkit.cluster.nodes.k3s_settings import read_matching_files
+from drkit.cluster.nodes.node import Node
 from drkit.common import safe_yaml
+from drkit.common.config.sections import ClusterConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.sources.k3s.datastore import detect
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-
-    from cryptography.x509 import Certificate
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.nodes.inventory import ClusterMember
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import ClusterConfig
-
 
 _METRIC: Final = re.compile(r"^(etcd_[a-z_]+)(?:\{[^}]*\})? ([0-9.eE+-]+)$", re.MULTILINE)
 _SIZE_METRIC: Final = "etcd_mvcc_db_total_size_in_bytes"

@@ -6,25 +6,21 @@ Each formula names its source.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import reduce
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from drkit.audit.settings.timing_model import (
+    DatabaseTiming,
+    HealthCheckTiming,
+    KubeletProbeTiming,
+    NodeLoss,
+    OperatorTiming,
+    TimingSettings,
+    WorkloadTiming,
+)
 from drkit.drill.verdict import BALANCER, OTHER
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.audit.settings.timing_model import (
-        DatabaseTiming,
-        HealthCheckTiming,
-        KubeletProbeTiming,
-        NodeLoss,
-        OperatorTiming,
-        TimingSettings,
-        WorkloadTiming,
-    )
-
 
 NODE_DOWN, NODE_ISOLATED, DRAINED = "node-down", "node-isolated", "drained"
 POD_DELETED, TARGET_REMOVED = "pod-deleted", "target-removed"

@@ -7,8 +7,9 @@ outage; the error margin covers this. The interval between requests is part of t
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from drkit.audit import failure_paths, outage_model
@@ -23,6 +24,7 @@ from drkit.audit.outage_model import (
     TARGET_REMOVED,
     DurationRange,
     FailureCase,
+    FailurePath,
     OutagePrediction,
     ProbeSampling,
     ProbeTarget,
@@ -30,15 +32,20 @@ from drkit.audit.outage_model import (
     as_optional,
     combine_paths,
 )
-from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from drkit.audit.outage_model import FailurePath
-    from drkit.audit.settings.timing_model import TimingSettings
-    from drkit.drill.resolved_scenario import Drill, Injection, Probe
-
+from drkit.audit.settings.timing_model import TimingSettings
+from drkit.drill.resolved_scenario import (
+    CONTROL,
+    DNS,
+    HTTP,
+    KUBE_API,
+    SQL_READ,
+    SQL_WRITE,
+    TCP,
+    VIA_AFFECTED,
+    Drill,
+    Injection,
+    Probe,
+)
 
 FAILURE_BY_FAULT: Final[Mapping[str, str]] = {
     "power-off": NODE_DOWN,

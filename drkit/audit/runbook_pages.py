@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import drkit
 from drkit.audit.rules import RULES
 from drkit.common import html
+from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
-from drkit.common.config.sections import CnpgDatabase, Server
+from drkit.common.config.sections import CnpgDatabase, Server, Target
 from drkit.common.errors import UsageError
 from drkit.common.html import render_markdown
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Target
-    from drkit.vault.points.point import Point
-
+from drkit.vault.points.point import Point
 
 DIRECTORY: Final = "runbooks"
 _INDEX: Final = "README.md"

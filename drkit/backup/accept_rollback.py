@@ -6,29 +6,23 @@ makes the repository newer than any state that Borg has recorded.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
 
 from drkit.common import state
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository, VaultRolledBack, WrongKey
+from drkit.common.progress import Reporter
 from drkit.common.state import workspace
 from drkit.common.streams import MemoryStream
 from drkit.vault import local_state
+from drkit.vault.borg import BorgVault
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import accepted_losses, archive_names, catalog, signing
+from drkit.vault.points.accepted_losses import Rollback
 from drkit.vault.points.missing_archives import read_recorded_archives, record_from_listing, write_recorded_archives
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from datetime import datetime
-
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.vault.borg import BorgVault
-    from drkit.vault.points.accepted_losses import Rollback
 
 
 @dataclass(frozen=True, kw_only=True)

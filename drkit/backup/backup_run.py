@@ -7,45 +7,37 @@ is stored.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from threading import Lock
-from typing import TYPE_CHECKING
 
 from drkit import __version__
 from drkit.backup import prepare_vaults, sealing
 from drkit.backup.prepare_vaults import PreparedVault, prepare_all_vaults
-from drkit.backup.sealing import PointReview, review_point
+from drkit.backup.sealing import PointReview, Seal, review_point
 from drkit.backup.store_sources import VaultWriter
 from drkit.common import process
-from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.clock import Clock, format_timestamp, parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.sections import CLUSTER, DATABASES
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, Interrupted
+from drkit.common.progress import Reporter
 from drkit.common.state import remove_orphans
 from drkit.sources.from_config import configured_sources, require_source_vaults
+from drkit.sources.volumes.volume_claims import UncoveredVolume
 from drkit.sources.volumes.volume_source import find_uncovered_volumes
+from drkit.steps.source import Source
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, selection, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import record_sealed_point, records_for_descriptor
+from drkit.vault.points.retention import ShrinkageNotice
 from drkit.vault.points.selection import backup_group
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.backup.sealing import Seal
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.sources.volumes.volume_claims import UncoveredVolume
-    from drkit.steps.source import Source
-    from drkit.vault.points.retention import ShrinkageNotice
-    from drkit.vault.points.signing import Signer
-    from drkit.vault.vault import Vault, VaultListing
-
+from drkit.vault.points.signing import Signer
+from drkit.vault.vault import Vault, VaultListing
 
 _ONE_SECOND = timedelta(seconds=1)
 _MAX_POSTDATING = timedelta(days=1)

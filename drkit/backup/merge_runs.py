@@ -9,35 +9,30 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from datetime import datetime
+from typing import Final
 from urllib.parse import quote
 
 from drkit import __version__
 from drkit.backup import sealing
 from drkit.backup.backup_run import BackupOutcome
 from drkit.backup.sealing import review_point
+from drkit.cluster.kube.api import KubeApi, Object
 from drkit.common import process
 from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, source_matches
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, VerificationFailed
+from drkit.common.progress import Reporter
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, catalog, signing
 from drkit.vault.points.descriptor import FAILED, Descriptor, SourceEntry, decode_descriptor
 from drkit.vault.points.missing_archives import record_sealed_point, records_for_descriptor
-from drkit.vault.vault import Archive
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from datetime import datetime
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Archive, Vault
 
 JOB_NAMESPACE_VARIABLE, JOB_NAME_VARIABLE = "DRKIT_JOB_NAMESPACE", "DRKIT_JOB_NAME"
 """The environment variables that identify the Job."""

@@ -11,24 +11,18 @@ import os
 import select
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 from drkit.common import process
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.source_details import SourceDetails
+from drkit.steps.source import Source, SourceStream
 from drkit.vault.vault import STALL_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from concurrent.futures import Future
-
-    from drkit.common.clock import Clock
-    from drkit.common.source_details import SourceDetails
-    from drkit.steps.source import Source, SourceStream
-
 
 SMALL_SOURCE_BYTES = 8 * 1024**2
 """The size of the largest small source. Transferring it takes about as long as one Borg call does without any data."""

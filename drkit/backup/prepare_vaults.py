@@ -9,27 +9,20 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import state
-from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.clock import Clock, format_timestamp, parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, NoRepository
+from drkit.common.progress import Reporter
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names, signing
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.vault.vault import Archive, Vault
-
+from drkit.vault.vault import Archive, Vault
 
 ABANDONED_AFTER = timedelta(days=7)
 """The age at which another machine's unsealed archives are removed. A first backup can take days."""

@@ -7,43 +7,35 @@ attacker deleted, but the first write with full access removes them permanently.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
-from drkit.common.config.sections import WAL
+from drkit.common.clock import Clock
+from drkit.common.config.model import Config
+from drkit.common.config.sections import WAL, RetentionPolicy
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VerificationFailed
+from drkit.common.progress import Reporter
 from drkit.common.text_format import first_lines
 from drkit.providers.hetzner import storage_box
 from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.vault.local_state import acquire_vault_lock, missing_repository_error
 from drkit.vault.points import accepted_losses, archive_names, retention, selection
-from drkit.vault.points.catalog import build_catalog, list_vaults, open_descriptor
+from drkit.vault.points.catalog import Catalog, build_catalog, list_vaults, open_descriptor
 from drkit.vault.points.missing_archives import (
+    ArchiveCheck,
+    RecordedArchives,
     find_missing_archives,
     merge_reported_archives,
     read_recorded_archives,
     record_from_listing,
     write_recorded_archives,
 )
-from drkit.vault.vault import VaultListing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import RetentionPolicy
-    from drkit.common.progress import Reporter
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.missing_archives import ArchiveCheck, RecordedArchives
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Archive, Vault
-
+from drkit.vault.points.point import Point
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Archive, Vault, VaultListing
 
 MISSING_ARCHIVES_HINT = (
     "archives may have been deleted outside drkit, and the next write with full access makes that final: do not "

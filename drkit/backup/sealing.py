@@ -8,33 +8,33 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
 
 from drkit.backup import prepare_vaults
 from drkit.common import process, state
 from drkit.common.clock import parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, DrkitError
+from drkit.common.progress import Reporter
 from drkit.common.streams import MemoryStream
 from drkit.vault.points import archive_names, catalog, retention, selection, signing
-from drkit.vault.points.descriptor import DESCRIPTOR_FILE, Shrinkage, Summary, encode_descriptor, encode_summary
+from drkit.vault.points.descriptor import (
+    DESCRIPTOR_FILE,
+    Descriptor,
+    Shrinkage,
+    SourceEntry,
+    Summary,
+    encode_descriptor,
+    encode_summary,
+)
 from drkit.vault.points.missing_archives import read_recorded_archives, record_sealed_point
 from drkit.vault.points.point import Point
-from drkit.vault.vault import Archive, VaultListing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-    from datetime import datetime
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.points.retention import Counts, ShrinkageNotice
-    from drkit.vault.points.signing import Signer
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.retention import Counts, ShrinkageNotice
+from drkit.vault.points.signing import Signer
+from drkit.vault.vault import Archive, Vault, VaultListing
 
 _COMPARED_PERIOD = timedelta(days=31)
 _STALE_AFTER = timedelta(days=2)

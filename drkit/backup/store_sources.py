@@ -16,13 +16,15 @@ from __future__ import annotations
 
 import hashlib
 import traceback
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from threading import Lock
+from typing import cast
 
 from drkit.backup.open_sources import LargeSource, SmallSource, SourceOpener
 from drkit.common import process
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import (
     DrkitError,
     NoRepository,
@@ -32,22 +34,15 @@ from drkit.common.errors import (
     VaultConnectionLost,
     VaultFull,
 )
+from drkit.common.progress import Reporter, Task
+from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import first_lines, join_truncated
+from drkit.steps.source import Source
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, SourceEntry
 from drkit.vault.points.missing_archives import read_recorded_archives
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from threading import Lock
-
-    from drkit.common.clock import Clock
-    from drkit.common.progress import Reporter, Task
-    from drkit.common.source_details import SourceDetails
-    from drkit.steps.source import Source
-    from drkit.vault.vault import StoredFiles, Vault
-
+from drkit.vault.vault import StoredFiles, Vault
 
 RETRY_DELAYS = (1.0, 2.0, 4.0, 8.0, 15.0)
 """Seconds to wait before each retry after a transient error, such as PostgreSQL's crash recovery."""

@@ -9,16 +9,20 @@ from __future__ import annotations
 import json
 import re
 import threading
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
+from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, VerificationFailed
 from drkit.common.process import PipedProcess
+from drkit.common.progress import Task
+from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import first_lines
 from drkit.sources.commands import presets
 from drkit.sources.commands.presets import PRESETS
@@ -30,7 +34,7 @@ from drkit.sources.k3s.datastore.embedded_datastores import fingerprint_sqlite
 from drkit.sources.objects import read_export
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.postgres import extensions, fingerprints, roles, system_catalog, table_digests
-from drkit.sources.postgres.client.connection import Login, libpq_environment
+from drkit.sources.postgres.client.connection import Dsn, Login, libpq_environment
 from drkit.sources.postgres.client.database_access import DIRECTORY_FORMAT, PsycopgSession
 from drkit.sources.postgres.client.sql_session import (
     INVALID_PARAMETER_VALUE,
@@ -38,26 +42,17 @@ from drkit.sources.postgres.client.sql_session import (
     quote_identifier,
     try_statement,
 )
-from drkit.sources.postgres.load.load_dump import DumpLoad
+from drkit.sources.postgres.load.load_dump import DumpLoad, LoadResult, RefusedObject
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore, StoredDump
+from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.volumes import volume_archive
 from drkit.vault.points.archive_reader import checked_blocks, open_checked, read_globals, stream_archive, unpack_dump
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-    from typing import IO
-
     import psycopg
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.common.progress import Task
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.sources.postgres.load.load_dump import LoadResult, RefusedObject
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
 
 
 _BLOCK = 256 * 1024

@@ -9,26 +9,21 @@ verification also advances with a read-only vault or without the signing key. Da
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.job_sections import ScheduleConfig
 from drkit.common.errors import NoSuchPoint, RestoreFailed, VerificationFailed, WrongKey
 from drkit.vault.points import recoverability
 from drkit.vault.points.archive_names import slug
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.config.job_sections import ScheduleConfig
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import Point
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.point import Point
 
 DAMAGED = "damaged"
 """The entry in the read log, instead of a time, for damaged archives."""

@@ -4,60 +4,52 @@ from __future__ import annotations
 
 import json
 import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING
 
 from drkit.backup import verify_results
 from drkit.backup.verify_deep import (
     DEFAULT_MAJOR,
+    ContentReport,
     dumps_from_same_server,
     is_role_dump,
     restore_to_scratch,
     verify_contents,
 )
 from drkit.backup.verify_results import VerifyResult, VerifyResults
+from drkit.cluster.kube.api import KubeApi
 from drkit.common import process
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
+from drkit.common.progress import Reporter, Task
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import start
+from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.archive_reader import discard, stream_archive
-from drkit.vault.points.catalog import cache_comment, open_descriptor, read_catalog, read_descriptor_text
+from drkit.vault.points.catalog import Catalog, cache_comment, open_descriptor, read_catalog, read_descriptor_text
 from drkit.vault.points.descriptor import (
     CHECKSUMS,
     READ,
     RESTORED,
+    Descriptor,
     FileLocation,
+    SourceEntry,
     decode_descriptor,
     encode_verification,
 )
 from drkit.vault.points.missing_archives import find_missing_archives, read_all_recorded_archives
-from drkit.vault.vault import unconfigured_vault_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from drkit.backup.verify_deep import ContentReport
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter, Task
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.selection import RecoverySet, SelectedSource
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.point import Point
+from drkit.vault.points.selection import RecoverySet, SelectedSource
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Vault, unconfigured_vault_error
 
 _PARALLEL_READS = 3
 """Starting Borg takes longer than reading most archives."""

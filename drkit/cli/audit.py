@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,8 +25,6 @@ from drkit.cli.common import (
 from drkit.cli.completion import complete_points
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from drkit.audit.evaluate import AuditResult
     from drkit.cluster.declared_patches import PatchResult
     from drkit.common.config.model import Config

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from enum import StrEnum
@@ -29,8 +30,6 @@ from drkit.common.errors import BackupFailed, DrkitError, UsageError
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from drkit.backup.backup_run import BackupOutcome
     from drkit.cluster.kube.api import KubeApi
     from drkit.common.config.model import Config

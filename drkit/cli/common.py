@@ -8,12 +8,14 @@ import os
 import shutil
 import sys
 import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
+from typer._click import Command
 
 from drkit.cli.completion import cache_names
 from drkit.common import shutdown
@@ -23,10 +25,6 @@ from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import fit_table, printable, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from typer._click import Command
-
     from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
     from drkit.service.monitor.status_assessment import StatusAssessment

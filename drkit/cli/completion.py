@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,8 +17,6 @@ import typer
 from drkit.common.errors import DrkitError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
     from drkit.common.config.model import Config
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -25,8 +26,6 @@ from drkit.cli.completion import complete_scenarios
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from drkit.cluster.kube.api import KubeApi
     from drkit.cluster.nodes.node import Node
     from drkit.common.config.model import Config

@@ -10,18 +10,14 @@ import inspect
 import os
 import re
 import textwrap
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Mapping
+from typing import Annotated
 
 import typer
+from typer._click import Command, Context, HelpFormatter, Parameter
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from drkit.cli.common import DEBUG_VARIABLE, VERBOSE_VARIABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from typer._click import Command, Context, HelpFormatter, Parameter
-
 
 _COMMAND_GROUPS = {
     "Set up": "init check keys",

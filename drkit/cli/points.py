@@ -5,11 +5,13 @@ from __future__ import annotations
 import stat
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from drkit.cli.common import (
+    CommandSetup,
     ConfigOption,
     ConfirmOption,
     JsonOption,
@@ -26,9 +28,6 @@ from drkit.cli.completion import complete_points, complete_sources
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.cli.common import CommandSetup
     from drkit.vault.points.catalog import Catalog
     from drkit.vault.points.descriptor import Descriptor, Verification
     from drkit.vault.points.diff import PointDifference

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING
 
 import typer
 
@@ -25,9 +26,11 @@ from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, list_b
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.clock import SystemClock
-from drkit.common.config.sections import DsnDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DsnDatabase, Target
 from drkit.common.config_option import add_config_option
-from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
+from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, SourceFailed, UsageError
+from drkit.common.progress import Reporter
 from drkit.common.redaction import mask
 from drkit.common.text_format import printable
 from drkit.providers.resource_planner import EXAMPLE_SERVER
@@ -42,43 +45,30 @@ from drkit.restore.plan.planner import RestorePlanner, select_sources
 from drkit.restore.provision import resources_for_plan
 from drkit.restore.report_output import report_path, save_report
 from drkit.restore.request import LATEST, RestoreRequest
+from drkit.restore.restore_report import RestoreReport
 from drkit.restore.teardown import ReapResult, reap_all, reap_target
 from drkit.sources.from_config import read_dsn
 from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes
 from drkit.sources.postgres.client.connection import APPLICATION_NAME
-from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.database_access import NetworkDatabase, RestoreDestination
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore
 from drkit.sources.postgres.restore.database_plan import match_database, owner_code_warnings
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.point_in_time import RECOVERED, RECOVERED_FILES, PointInTimeRecovery
-from drkit.sources.postgres.restore.single_table import restore_table
+from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
 from drkit.sources.postgres.wal.wal_archive import WalArchive
 from drkit.steps import restore_journal as journal
-from drkit.steps.step_graph import ResumeDetails, parse_plan
+from drkit.steps.executor import RestoreWork
+from drkit.steps.restore_journal import Journal, RestoreHistory
+from drkit.steps.step_graph import RestorePlan, ResumeDetails, parse_plan
 from drkit.vault.points.archive_names import slug
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.missing_archives import require_point
-from drkit.vault.points.selection import expected_sources_if_any, require_configured_vaults
+from drkit.vault.points.point import SourceCopies
+from drkit.vault.points.selection import SelectedSource, expected_sources_if_any, require_configured_vaults
 from drkit.vault.vault import ConfiguredVaults
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from concurrent.futures import Future
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Target
-    from drkit.common.errors import DrkitError
-    from drkit.common.progress import Reporter
-    from drkit.restore.restore_report import RestoreReport
-    from drkit.sources.postgres.client.database_access import RestoreDestination
-    from drkit.sources.postgres.restore.single_table import TableRequest
-    from drkit.steps.executor import RestoreWork
-    from drkit.steps.restore_journal import Journal, RestoreHistory
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import SourceCopies
-    from drkit.vault.points.selection import SelectedSource
 
 
 class RestoreCommand:

@@ -3,32 +3,25 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from drkit.cli.common import reporter, require_cluster_name
+from drkit.cli.common import CommandSetup, reporter, require_cluster_name
 from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
 from drkit.common.config.loader import find_config, load_config
+from drkit.common.config.model import Config
 from drkit.common.config.time_formats import parse_duration
 from drkit.common.errors import ConfigurationError, DrkitError, UsageError
+from drkit.common.progress import Reporter
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, LATEST, RestoreRequest
+from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.step_graph import RestorePlan
+from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.missing_archives import missing_points, read_all_recorded_archives
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from datetime import datetime
-
-    from drkit.cli.common import CommandSetup
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.steps.restore_journal import RestoreHistory
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.point import Point
-
+from drkit.vault.points.point import Point
 
 _MIN_LIFETIME_SECONDS = 60.0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -28,8 +29,6 @@ from drkit.cli.completion import complete_jobs
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from drkit.common.config.model import Config
     from drkit.service.cronjobs.kustomize import KustomizeTree
     from drkit.service.monitor.job_events import JobListener

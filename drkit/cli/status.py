@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from drkit.cli.common import (
+    CommandSetup,
     ConfigOption,
     JsonOption,
     exit_codes_help,
@@ -23,10 +24,6 @@ from drkit.cli.common import (
 )
 from drkit.common.errors import NOT_SAFE
 from drkit.common.redaction import mask
-
-if TYPE_CHECKING:
-    from drkit.cli.common import CommandSetup
-
 
 _LOCK_SECONDS = 30.0
 """Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""

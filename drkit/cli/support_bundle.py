@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,8 +18,6 @@ from drkit.common.redaction import mask_credentials
 from drkit.common.text_format import printable_lines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from drkit.common.config.model import Config
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -17,12 +18,23 @@ from typing import TYPE_CHECKING, Any, Final
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
-from drkit.cluster.declared_patches import APPLIED, DRIFTED, REFUSED, UNCHANGED, PatchResult, resolve_patches
+from drkit.cluster.declared_patches import (
+    APPLIED,
+    DRIFTED,
+    REFUSED,
+    UNCHANGED,
+    PatchResult,
+    ResolvedPatch,
+    resolve_patches,
+)
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, Object
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
+from drkit.cluster.nodes.node import Node
 from drkit.common import safe_yaml
+from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.common.errors import DrkitError, KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded
@@ -30,13 +42,7 @@ from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects.restorable import strip_generated_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.declared_patches import ResolvedPatch
-    from drkit.cluster.kube.api import KubeApi, Object
     from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
 
 
 _OWNER_ANNOTATION: Final = "objectset.rio.cattle.io/owner-name"

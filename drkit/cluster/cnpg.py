@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 from urllib.parse import quote, urlencode
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists, list_if_served
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable, SourceFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from drkit.cluster.kube.api import KubeApi, Object
-
 
 ROOT = "/apis/postgresql.cnpg.io/v1"
 CLUSTER_LABEL = "cnpg.io/cluster"

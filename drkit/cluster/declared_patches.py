@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import api_errors
-from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists
+from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists
 from drkit.common import safe_yaml
-from drkit.common.config.patch_section import ChartPatch
+from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import ConfigurationError, KubeRefused
 from drkit.common.text_format import printable
 from drkit.common.yaml_writer import dump_yaml
-from drkit.sources.objects.object_diff import ADDED, diff_objects
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.common.config.patch_section import ObjectPatch
-    from drkit.sources.objects.object_diff import ObjectChange
-
+from drkit.sources.objects.object_diff import ADDED, ObjectChange, diff_objects
 
 _SERVER_METADATA: Final = frozenset({"creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"})
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
@@ -20,10 +21,6 @@ from drkit.cluster.kube import fields
 from drkit.common import safe_yaml
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
 
 BINARY = "/usr/local/bin/k3s"
 DATA_DIRECTORY = "/var/lib/rancher/k3s"

@@ -16,24 +16,18 @@ from __future__ import annotations
 import os
 import socket
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, get_if_exists
 from drkit.common import process
-from drkit.common.clock import SystemClock
+from drkit.common.clock import Clock, SystemClock
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.common.clock import Clock
-
 
 NAMESPACE, NAME = "kube-system", "drkit"
 _COLLECTION_PATH = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"

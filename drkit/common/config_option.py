@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
 from drkit.common.text_format import printable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 _CHANGE_OF_DIRECTORY = re.compile(r"(?<![^\s`])cd ")
 _NAMES_A_FILE = re.compile(r"[^\n;,&|`]* --config\b")

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
 from drkit.common.text_format import fit_table, wrap_line
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def render_text(markdown: str, width: int) -> str:

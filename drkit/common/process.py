@@ -18,22 +18,19 @@ import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, TypeVar
+from typing import IO, TypeVar
 from weakref import WeakKeyDictionary
 
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import mask, mask_credentials
 from drkit.common.streams import widen_pipe, write_all
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
 
 DRKIT_ARGV = (sys.executable, "-P", "-m", "drkit")
 """Runs drkit with the current interpreter. ``-P`` prevents imports from the working directory."""

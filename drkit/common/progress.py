@@ -17,25 +17,21 @@ import sys
 import threading
 import time
 from collections import deque
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import datetime
 from enum import StrEnum
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Protocol, Self
 
 from drkit.common import state
-from drkit.common.clock import SystemClock, format_timestamp_ms
+from drkit.common.clock import Clock, SystemClock, format_timestamp_ms
 from drkit.common.config_option import add_config_option
 from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import format_size, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-    from datetime import datetime
-    from pathlib import Path
-
     from rich.progress import Progress, TaskID
-
-    from drkit.common.clock import Clock
 
 
 LOG_FORMAT_VARIABLE = "DRKIT_LOG"

@@ -6,14 +6,11 @@ configuration has a few levels and hundreds of values; a large kubeconfig has th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ruamel.yaml import YAML
 from ruamel.yaml.composer import Composer
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
-
-if TYPE_CHECKING:
-    from ruamel.yaml import YAML
-
 
 MAX_DEPTH = 32
 MAX_VALUES = 50_000

@@ -12,14 +12,10 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import DrkitError, Interrupted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _CLEANUP_SECONDS = 6.0

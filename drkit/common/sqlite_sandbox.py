@@ -13,18 +13,15 @@ import resource
 import shutil
 import sqlite3
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common import process
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.seccomp import ALLOW, ERRNO, SeccompFilter
 from drkit.common.state import workspace
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.common.tar import TarInput
+from drkit.common.tar import TarInput
 
 _BOOTSTRAP = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.common.sqlite_sandbox import main; main()"
 _SYSCALLS = "read pread64 lseek fstat newfstatat write close brk mmap mremap munmap futex rt_sigreturn exit_group"

@@ -11,15 +11,12 @@ import stat
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 from drkit.common import process
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
 
 _WORKSPACE_NAME = re.compile(r"drkit-\d{1,9}-.+")
 """The process id is only a hint for the user."""

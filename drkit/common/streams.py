@@ -6,22 +6,18 @@ import fcntl
 import os
 import queue
 import threading
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Protocol, Self
+from typing import IO, Any, Protocol, Self
 
 from drkit.common.errors import DrkitError, SourceFailed
+from drkit.common.tar import TarInput
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    from drkit.common.tar import TarInput
-
-    Write = Callable[[bytes], None]
-    Work = Callable[[Write], dict[str, Any]]
-    Prepared = Callable[["PipeReader", Write], dict[str, Any]]
-    Prepare = Callable[["ProcessOutput"], Prepared]
+Write = Callable[[bytes], None]
+Work = Callable[[Write], dict[str, Any]]
+Prepared = Callable[["PipeReader", Write], dict[str, Any]]
+Prepare = Callable[["ProcessOutput"], Prepared]
 
 
 _BLOCK = 256 * 1024

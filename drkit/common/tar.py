@@ -7,15 +7,12 @@ absolute names, ".." and duplicates.
 from __future__ import annotations
 
 import tarfile
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from drkit.common.errors import VerificationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
 
 _BLOCK = tarfile.BLOCKSIZE
 _CHUNK_SIZE = 1024 * 1024

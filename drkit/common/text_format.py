@@ -5,12 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 from html import escape
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 _MIN_WRAPPED_COLUMN = 24
 _COMMAND_START = r"""

@@ -6,8 +6,10 @@ secret.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 from ruamel.yaml import YAML
@@ -18,11 +20,6 @@ from ruamel.yaml.reader import ReaderError
 
 from drkit.common import safe_yaml
 from drkit.common.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
-
 
 _MAX_FILE_BYTES = 1024 * 1024
 

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
+from typing import Any, Final
 
 _BARE: Final = re.compile(
     r"(?:[A-Za-z/](?:[A-Za-z0-9_./()=+-]|:(?=[A-Za-z0-9_./])| (?=[A-Za-z0-9_./(]))*|[0-9]+(?:[KMGT]i|[msh]))\Z"

@@ -6,8 +6,9 @@ The functions are pure and deterministic. Among several candidates, the first by
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 from drkit.common.errors import PreflightFailed
@@ -20,23 +21,27 @@ from drkit.drill.scenario_model import (
     PEERS,
     SERVERS,
     DnsProbeSpec,
+    FaultSpec,
     HttpProbeSpec,
     KubeApiProbeSpec,
     NodeSelector,
     PodSelector,
+    ProbeSpec,
+    Scenario,
     SqlReadProbeSpec,
     SqlWriteProbeSpec,
     TcpProbeSpec,
     validate_url,
 )
-from drkit.drill.snapshot import find_postgres, find_primary, primary_pods
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from drkit.drill.scenario_model import FaultSpec, ProbeSpec, Scenario
-    from drkit.drill.snapshot import ClusterSnapshot, NodeInfo, PodInfo, ServiceInfo
-
+from drkit.drill.snapshot import (
+    ClusterSnapshot,
+    NodeInfo,
+    PodInfo,
+    ServiceInfo,
+    find_postgres,
+    find_primary,
+    primary_pods,
+)
 
 Item = TypeVar("Item")
 Resolved = TypeVar("Resolved")

@@ -5,38 +5,29 @@ Problems that exist before a drill are a reason to refuse it, and are never attr
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.cnpg import ROOT
-from drkit.cluster.declared_patches import check_patches
+from drkit.cluster.declared_patches import PatchResult, check_patches
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import KubeApi, Object, list_if_served
 from drkit.cluster.nodes.inventory import NODES
 from drkit.common import process
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import Clock, parse_timestamp
+from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import join_truncated
-from drkit.drill.record import PATCHES_CHECKED, ClusterEvent
-from drkit.drill.resolved_scenario import PATCHES_KEPT
+from drkit.drill.record import PATCHES_CHECKED, ClusterEvent, Recorder
+from drkit.drill.resolved_scenario import PATCHES_KEPT, Drill
 from drkit.providers import provider
+from drkit.providers.provider import TargetHealth
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.cluster.declared_patches import PatchResult
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.common.clock import Clock
-    from drkit.common.config.patch_section import ChartPatch, ObjectPatch
-    from drkit.drill.record import Recorder
-    from drkit.drill.resolved_scenario import Drill
-    from drkit.providers.provider import TargetHealth
-
-    Objects = Mapping[str, Sequence[Object]]
+Objects = Mapping[str, Sequence[Object]]
 
 
 NODE, POD, CLUSTER = "Node", "Pod", "Cluster"

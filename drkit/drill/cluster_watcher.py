@@ -7,28 +7,23 @@ import os
 import select
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from drkit.cluster.cnpg import ROOT
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, Watch, WatchableApi
 from drkit.cluster.nodes.inventory import NODES
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable
 from drkit.drill import object_changes, record
 from drkit.drill.object_changes import ChangeWriter, ClusterChange, diff_views
 from drkit.drill.probes.probe_database import DATABASE
-from drkit.drill.record import API_LOST, API_RESTORED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from drkit.cluster.kube.api import Object, Watch, WatchableApi
-    from drkit.drill.record import Recorder
-    from drkit.providers.provider import TargetHealth
-    from drkit.sources.postgres.client.pod_access import PodDatabase
-
+from drkit.drill.record import API_LOST, API_RESTORED, Recorder
+from drkit.providers.provider import TargetHealth
+from drkit.sources.postgres.client.pod_access import PodDatabase
 
 _JOIN_TIMEOUT_SECONDS = 5.0
 _BALANCER = "load balancer"

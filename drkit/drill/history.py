@@ -9,26 +9,22 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from drkit.common import process, state
+from drkit.common.clock import Clock
 from drkit.common.errors import ClusterBusy
 from drkit.common.redaction import mask
 from drkit.common.state import state_dir
 from drkit.common.text_format import printable_json
 from drkit.drill import record
 from drkit.drill.report import verdict_page
+from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import EXIT_CODES, Verdict
-
-if TYPE_CHECKING:
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.clock import Clock
-    from drkit.drill.report.verdict_text import SuiteResult
-
 
 RECORD_SUFFIX, VERDICT_SUFFIX = ".jsonl", ".verdict.json"
 _RUN_NAME = re.compile(r"\d{8}T\d{6}Z-[a-z0-9-]{1,63}")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from drkit.common import shutdown
 from drkit.common.errors import DrkitError, FaultFailed, ProberFailed, UsageError
 from drkit.drill.cluster_health import NODE, subject_name
 from drkit.drill.faults.api_faults import Cordon, DeletePod, Drain
+from drkit.drill.faults.fault import Fault, FaultContext
 from drkit.drill.faults.network_partitions import BlockClient, Isolate, IsolateFromApi
 from drkit.drill.faults.process_faults import KillProcess, RestartService, UpgradeK3s
 from drkit.drill.faults.provider_faults import Detach, PowerOff
@@ -26,15 +27,9 @@ from drkit.drill.record import (
     SENT,
     UNCONFIRMED,
     FaultPhase,
+    Recorder,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from drkit.drill.faults.fault import Fault, FaultContext
-    from drkit.drill.record import Recorder
-    from drkit.drill.resolved_scenario import Injection
-
+from drkit.drill.resolved_scenario import Injection
 
 CONFIRM_SECONDS = 30.0
 """How long to wait for a fault's effect. Powering off a cloud server takes several seconds."""

@@ -6,25 +6,28 @@ import ipaddress
 import socket
 import struct
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import dns.message
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import KubeApi, WatchableApi, list_if_served
+from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.nodes.inventory import is_port_open
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, DrkitError, PreflightFailed, ProberFailed
 from drkit.drill import cluster_watcher
-from drkit.drill.cluster_health import POD, SERVICE
+from drkit.drill.cluster_health import POD, SERVICE, Objects
 from drkit.drill.cluster_watcher import ClusterWatcher
 from drkit.drill.probes import prober
 from drkit.drill.probes.probe_database import ROLE
-from drkit.drill.probes.prober import TunnelPool
+from drkit.drill.probes.prober import Address, ProberProcess, TunnelPool
 from drkit.drill.probes.prober_config import (
+    AnyRequest,
     ConfiguredProbe,
     ControlRequest,
     DnsRequest,
@@ -34,24 +37,12 @@ from drkit.drill.probes.prober_config import (
     SqlRequest,
     TcpRequest,
 )
+from drkit.drill.record import Recorder
 from drkit.drill.refusals import TUNNELED_KINDS
-from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, WatchableApi
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.cluster.nodes.node import Node
-    from drkit.drill.cluster_health import Objects
-    from drkit.drill.probes.prober import Address, ProberProcess
-    from drkit.drill.probes.prober_config import AnyRequest
-    from drkit.drill.record import Recorder
-    from drkit.drill.resolved_scenario import Probe
-    from drkit.drill.snapshot import ClusterSnapshot
-    from drkit.providers.provider import TargetHealth
-    from drkit.sources.postgres.client.pod_access import PodDatabase
-
+from drkit.drill.resolved_scenario import CONTROL, DNS, HTTP, KUBE_API, SQL_READ, SQL_WRITE, TCP, VIA_AFFECTED, Probe
+from drkit.drill.snapshot import ClusterSnapshot
+from drkit.providers.provider import TargetHealth
+from drkit.sources.postgres.client.pod_access import PodDatabase
 
 _WATCH_SECONDS = 30.0
 

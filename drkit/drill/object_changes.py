@@ -6,24 +6,17 @@ Objects are not trusted: a malformed field is treated as absent.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.drill import record
-from drkit.drill.record import WATCH_ERROR
-from drkit.providers.provider import HEALTHY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit.cluster.kube.api import Object
-    from drkit.drill.record import Recorder
-    from drkit.providers.provider import TargetHealth
-
+from drkit.drill.record import WATCH_ERROR, Recorder
+from drkit.providers.provider import HEALTHY, TargetHealth
 
 _HASH_LABEL = "pod-template-hash"
 _SERVICE_LABEL = "kubernetes.io/service-name"

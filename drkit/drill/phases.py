@@ -9,12 +9,16 @@ import json
 import os
 import subprocess
 import time
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from pathlib import Path
+from typing import Protocol
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, Interrupted
+from drkit.common.progress import Reporter
+from drkit.drill.faults.fault import Fault
 from drkit.drill.inject_faults import FaultInjector
 from drkit.drill.record import (
     AFTER,
@@ -25,25 +29,16 @@ from drkit.drill.record import (
     INTERRUPTED,
     MAX_LINE_BYTES,
     OK,
+    BeginEntry,
     ClusterEvent,
     EndEntry,
     ProbeResult,
+    RecordEntry,
     Recorder,
     SteadyStateCheck,
     from_line,
 )
-from drkit.drill.resolved_scenario import series_name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.common.progress import Reporter
-    from drkit.drill.faults.fault import Fault
-    from drkit.drill.record import BeginEntry, RecordEntry
-    from drkit.drill.resolved_scenario import Drill
-
+from drkit.drill.resolved_scenario import Drill, series_name
 
 _POLL_SECONDS = 0.25
 _STEADY_TIMEOUT_FACTOR = 3

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address, ip_network
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from drkit.cluster import lease
 from drkit.cluster.cnpg import synchronous_mode
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeApi, KubeClient, Object
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
+from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.text_format import first_lines
 from drkit.drill.cluster_health import (
@@ -22,33 +26,23 @@ from drkit.drill.cluster_health import (
     POOLER,
     STATEFUL_SET,
     HealthProblem,
+    Objects,
     is_etcd_voter,
     subject_name,
 )
 from drkit.drill.faults.api_faults import is_evictable
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.probes.probe_database import InstanceAccess
 from drkit.drill.refusals import BackupAge, BudgetStatus, EtcdMemberHealth, Preconditions
+from drkit.drill.resolved_scenario import Drill
+from drkit.drill.snapshot import PostgresInfo
+from drkit.providers.power_control import PowerControl
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.vault.points import selection
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-    from ipaddress import IPv4Network, IPv6Network
-
-    from drkit.cluster.kube.api import KubeApi, KubeClient, Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import DrillsConfig
-    from drkit.drill.cluster_health import Objects
-    from drkit.drill.faults.fault import FaultAssessment
-    from drkit.drill.probes.probe_database import InstanceAccess
-    from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.snapshot import PostgresInfo
-    from drkit.providers.power_control import PowerControl
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.point import Point
-
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.point import Point
 
 BACKUP_LIMIT = 26 * 3600.0
 """The default of ``drills.backup_limit`` in seconds: one day, plus two hours for the next backup."""

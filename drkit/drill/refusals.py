@@ -7,25 +7,28 @@ that the decision stays on record.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
+from drkit.cluster.lease import LeaseHolder
 from drkit.common.clock import format_timestamp
+from drkit.common.config.time_formats import DailyWindow
 from drkit.common.errors import UsageError
 from drkit.common.text_format import first_lines, format_duration
-from drkit.drill.resolved_scenario import DNS, NOTHING_LOST, PROMOTED, SQL_READ, SQL_WRITE, VIA_AFFECTED
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-    from datetime import datetime
-
-    from drkit.cluster.lease import LeaseHolder
-    from drkit.common.config.time_formats import DailyWindow
-    from drkit.drill.cluster_health import HealthProblem
-    from drkit.drill.faults.fault import FaultAssessment
-    from drkit.drill.resolved_scenario import Drill, Injection
-
+from drkit.drill.cluster_health import HealthProblem
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.resolved_scenario import (
+    DNS,
+    NOTHING_LOST,
+    PROMOTED,
+    SQL_READ,
+    SQL_WRITE,
+    VIA_AFFECTED,
+    Drill,
+    Injection,
+)
 
 NOT_ALLOWED, IMPOSSIBLE, BUSY, RESTORING = "not-allowed", "impossible", "busy", "restoring"
 UNHEALTHY, QUORUM, SEVERAL_NODES = "unhealthy", "quorum", "several-nodes"

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit import __version__
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.lease import HeldLease
+from drkit.cluster.nodes.node import Node
 from drkit.common import shutdown
-from drkit.common.clock import format_timestamp_ms
+from drkit.common.clock import Clock, format_timestamp_ms
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.drill import cluster_health, history
 from drkit.drill.choose_targets import resolve_scenario
-from drkit.drill.cluster_health import NODE, POD, PatchSurvivalCheck
-from drkit.drill.faults.fault import FaultContext
+from drkit.drill.cluster_health import NODE, POD, Objects, PatchSurvivalCheck
+from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
+from drkit.drill.history import DrillFiles
 from drkit.drill.inject_faults import create_fault
 from drkit.drill.judge import judge
 from drkit.drill.measurement import Measurement, ProbeContext, unreachable_services
@@ -31,42 +38,32 @@ from drkit.drill.preconditions import (
 )
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import LedgerInstance, read_all_instances
-from drkit.drill.record import BeginEntry
-from drkit.drill.refusals import ALL, FORCEABLE, NO_WATCHDOG, blocking_refusals, find_refusals, overridden_refusals
-from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, DrillPrediction
-from drkit.drill.snapshot import take_snapshot
-from drkit.drill.target_cluster import find_stand_ins
+from drkit.drill.record import BeginEntry, RecordEntry, Recorder
+from drkit.drill.refusals import (
+    ALL,
+    FORCEABLE,
+    NO_WATCHDOG,
+    Preconditions,
+    Refusal,
+    blocking_refusals,
+    find_refusals,
+    overridden_refusals,
+)
+from drkit.drill.resolved_scenario import CONTROL_PROBE, SQL_READ, SQL_WRITE, Drill, DrillPrediction
+from drkit.drill.scenario_model import Scenario
+from drkit.drill.snapshot import ClusterSnapshot, take_snapshot
+from drkit.drill.target_cluster import DrillCluster, find_stand_ins
+from drkit.drill.verdict import Verdict
+from drkit.providers.provider import TargetHealth
 from drkit.restore.attempt import running_restores
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import catalog
+from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.selection import backed_up_names
 from drkit.vault.points.signing import load_verifier
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.lease import HeldLease
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.drill.cluster_health import Objects
-    from drkit.drill.faults.fault import Fault, FaultAssessment
-    from drkit.drill.history import DrillFiles
-    from drkit.drill.record import RecordEntry, Recorder
-    from drkit.drill.refusals import Preconditions, Refusal
-    from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.scenario_model import Scenario
-    from drkit.drill.snapshot import ClusterSnapshot
-    from drkit.drill.target_cluster import DrillCluster
-    from drkit.drill.verdict import Verdict
-    from drkit.providers.provider import TargetHealth
-    from drkit.vault.points.catalog import Catalog
-
-    Predictor = Callable[[KubeApi, Iterable[Node], Config, Drill], DrillPrediction]
+Predictor = Callable[[KubeApi, Iterable[Node], Config, Drill], DrillPrediction]
 
 
 _LAB_POLL_SECONDS, _PROVIDER_POLL_SECONDS = 2.0, 10.0

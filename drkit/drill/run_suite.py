@@ -2,39 +2,32 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from drkit.cluster import lease
 from drkit.common import process, state
 from drkit.common.clock import SystemClock
+from drkit.common.config.model import Config
 from drkit.common.errors import ClusterBusy, DrkitError, FaultFailed, Interrupted, KubeUnreachable, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.common.text_format import format_duration, format_table
 from drkit.drill import history
 from drkit.drill.faults.cleanup import CleanupResult, revert_leftovers
+from drkit.drill.history import DrillFiles
 from drkit.drill.probes import probe_database
-from drkit.drill.refusals import blocking_refusals, check_forceable
+from drkit.drill.refusals import Refusal, blocking_refusals, check_forceable
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
-from drkit.drill.run_scenario import ScenarioRunner
+from drkit.drill.run_scenario import DrillPlan, Predictor, ScenarioRunner
+from drkit.drill.scenario_files import ScenarioFile
+from drkit.drill.scenario_model import Scenario
 from drkit.drill.target_cluster import open_target_cluster
+from drkit.drill.verdict import Verdict
 from drkit.vault.points.archive_names import slug
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.drill.history import DrillFiles
-    from drkit.drill.refusals import Refusal
-    from drkit.drill.run_scenario import DrillPlan, Predictor
-    from drkit.drill.scenario_files import ScenarioFile
-    from drkit.drill.scenario_model import Scenario
-    from drkit.drill.verdict import Verdict
-
 
 _PING_PATH = "/api/v1/namespaces/kube-system"
 _API_TIMEOUT = 240.0

@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import drkit
 from drkit.common import yaml_validation
 from drkit.common.errors import ConfigurationError, UsageError
 from drkit.drill.scenario_model import TAGS, Scenario
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 DIRECTORY = "chaos"
 

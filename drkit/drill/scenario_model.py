@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, Union, cast
 from urllib.parse import urlsplit
 
 from pydantic import (
@@ -30,10 +30,6 @@ from pydantic import (
 from drkit.common.config.sections import Model
 from drkit.common.config.time_formats import DURATION_PATTERN, try_parse_duration
 from drkit.drill.resolved_scenario import PATCHES_KEPT, PROBE_KINDS, SQL_WRITE
-
-if TYPE_CHECKING:
-    from typing import Self
-
 
 _SIZES = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
 _SIZE = re.compile(rf"([0-9]{{1,15}}) ?({'|'.join(_SIZES)})")

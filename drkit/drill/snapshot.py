@@ -5,24 +5,19 @@ API objects are untrusted: objects without a name are skipped, and fields of the
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL
 from drkit.cluster.k3s import API_PORT, CLIENT_PORT, node_api_port, node_client_port
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.errors import PreflightFailed
 from drkit.common.text_format import join_host_port
 from drkit.drill import cluster_health
-from drkit.drill.cluster_health import POOLER, SERVICE, SLICE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.cluster.kube.api import Object
-    from drkit.drill.cluster_health import Objects
-    from drkit.providers.provider import TargetHealth
-
+from drkit.drill.cluster_health import POOLER, SERVICE, SLICE, Objects
+from drkit.providers.provider import TargetHealth
 
 _ROLE = "node-role.kubernetes.io/"
 _SERVER_ROLES = frozenset({"control-plane", "master"})

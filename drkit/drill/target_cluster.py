@@ -2,39 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import client, connect, fields, kubeconfig
+from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
+from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node, is_port_open
+from drkit.cluster.nodes.node import Node
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG
 from drkit.common.errors import ConfigurationError, KubeUnreachable
+from drkit.common.progress import Reporter
 from drkit.common.text_format import join_host_port
 from drkit.drill import cluster_health
-from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog
+from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.watchdog import HostWatchdog, LocalWatchdog, Watchdog
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.project import cloud_endpoint
-from drkit.providers.power_control import PowerControlSpec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.drill.faults.fault import FaultAssessment
-    from drkit.drill.faults.watchdog import Watchdog
-    from drkit.providers.power_control import PowerControl
-
+from drkit.providers.power_control import PowerControl, PowerControlSpec
 
 _STAND_IN_MARKER = "stand-in"
 

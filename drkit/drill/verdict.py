@@ -5,12 +5,9 @@ Durations are in seconds. Points in time are seconds since the start of the reco
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import KW_ONLY, asdict, dataclass
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
+from typing import Any
 
 PASSED, EXCEEDED, LOST, INVALID = "kept", "exceeded", "lost", "invalid"
 OUTCOMES = (PASSED, EXCEEDED, INVALID, LOST)

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.config.sections import Server
 from drkit.common.errors import ConfigurationError, ProviderFailed
-from drkit.common.progress import PlainReporter
+from drkit.common.progress import PlainReporter, Reporter
 from drkit.providers.hetzner import project
+from drkit.providers.power_control import PowerControl, PowerControlSpec
+from drkit.providers.provider import Provider, ProviderVolume
 from drkit.providers.ssh_provider import SshProvider
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.providers.power_control import PowerControl, PowerControlSpec
-    from drkit.providers.provider import Provider, ProviderVolume
-
 
 _LAB = "drkit_lab.lab_provider"
 """Loaded by name like a plug-in: the lab is an optional extra that builds on all other packages."""

@@ -7,14 +7,11 @@ import hashlib
 import json
 import math
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable, Mapping
+from datetime import datetime
+from typing import Any
 
 from drkit.common.clock import parse_timestamp
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-    from datetime import datetime
-
 
 CREATED_BY = "drkit-restore"
 """The id of the restore that created a resource. Only resources with this label are ever deleted."""

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from drkit.providers.provider import TargetHealth
-
+from drkit.providers.provider import TargetHealth
 
 POWER_TIMEOUT_SECONDS = 60.0
 """How long a request is retried. A fault that arrives later than this is useless for a drill."""

@@ -6,13 +6,12 @@ The terms are those of the Hetzner Cloud API (https://docs.hetzner.cloud/). Othe
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
-
     from hcloud.firewalls import FirewallRule
     from hcloud.networks import NetworkRoute, NetworkSubnet
 

@@ -5,11 +5,13 @@ The topology contains unmodified documents of the Hetzner Cloud API (https://doc
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes import inventory
+from drkit.common.config.sections import Target
 from drkit.common.errors import ConfigurationError
 from drkit.providers import naming
 from drkit.providers.hetzner import old_servers, project
@@ -27,12 +29,7 @@ from drkit.providers.provider import (
     SshKey,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.common.config.sections import Target
-
-    Raw = Mapping[str, Any]
+Raw = Mapping[str, Any]
 
 
 _CLOUD_CONTROLLER_LABEL = "hcloud-ccm/service-uid"

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from datetime import datetime
 
 from drkit.common.errors import PreflightFailed
-from drkit.providers.provider import OldServerStatus, ProvisionedServer
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from datetime import datetime
-
-    from drkit.providers.provider import (
-        DesiredResources,
-        DnsChange,
-        DnsRecordSet,
-        ProvisionedLoadBalancer,
-        ResourceResult,
-        TargetHealth,
-    )
-
+from drkit.providers.provider import (
+    DesiredResources,
+    DnsChange,
+    DnsRecordSet,
+    OldServerStatus,
+    ProvisionedLoadBalancer,
+    ProvisionedServer,
+    ResourceResult,
+    TargetHealth,
+)
 
 _MANUAL_DNS_HINT = "the provider ssh does not manage DNS: change the record by hand at your DNS provider"
 

@@ -10,31 +10,26 @@ from __future__ import annotations
 
 import errno
 import threading
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common import process, state
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
+from drkit.common.progress import Reporter
 from drkit.restore import restore_report
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import PROVISION
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps import restore_journal as journal
-from drkit.steps.executor import PlanExecutor
+from drkit.steps.executor import PlanExecutor, RestoreWork, StepAction, StepCall
+from drkit.steps.restore_journal import RestoreHistory
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from drkit.common.progress import Reporter
-    from drkit.steps.executor import RestoreWork, StepAction, StepCall
-    from drkit.steps.restore_journal import RestoreHistory
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import SourceCopies
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.point import SourceCopies
 
 _ONE_SECOND = timedelta(seconds=1)
 _UNWRITABLE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
@@ -52,20 +47,17 @@ _LOADING_ACTIONS = frozenset(
 )
 """Actions after which the target holds one particular copy, and the archive is not needed again."""
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from datetime import datetime
-    from pathlib import Path
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from datetime import datetime
+from pathlib import Path
 
-    from drkit.common.clock import Clock
-    from drkit.common.progress import Reporter
-    from drkit.restore.restore_report import RestoreReport
-    from drkit.steps.executor import RestoreWork, StepAction
-    from drkit.steps.restore_journal import Journal, RestoreHistory
-    from drkit.steps.step_graph import RestorePlan
+from drkit.common.clock import Clock
+from drkit.restore.restore_report import RestoreReport
+from drkit.steps.restore_journal import Journal
+from drkit.steps.step_graph import RestorePlan
 
-    PreviousRestore = tuple[Journal, RestoreHistory]
+PreviousRestore = tuple[Journal, RestoreHistory]
 
 
 def execute_plan(

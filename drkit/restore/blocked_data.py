@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api_errors import DENIALS
 from drkit.common.errors import KubeRefused, RestoreFailed
 from drkit.common.redaction import mask
-from drkit.restore.context import retry_command
+from drkit.restore.context import RestoreContext, retry_command
 from drkit.restore.fencing import powers_off_after_loading
 from drkit.restore.plan import cluster_plan
+from drkit.restore.request import RestoreRequest
 from drkit.sources.postgres.restore import database_plan
+from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import DatabaseDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.restore.context import RestoreContext
-    from drkit.restore.request import RestoreRequest
-    from drkit.steps.executor import StepAction, StepCall
-
 
 REFUSED_OBJECTS: Final = "refused_objects"
 """The key under which a step's result lists the ``--only`` selector and the reason of each refused object."""

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.nodes.inventory import connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config import secrets
-from drkit.common.config.sections import Server
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Server, SshConfig
 from drkit.common.errors import PreflightFailed
 from drkit.providers.provider import SSH_PORT
 from drkit.restore.context import RestoreContext, parse_cluster_name, planned_databases
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, PARTIAL
-from drkit.restore.provision import ProvisionSteps, load_infrastructure
+from drkit.restore.provision import Infrastructure, ProvisionSteps, load_infrastructure
 from drkit.restore.traffic_cutover import CutoverSteps
 from drkit.restore.workload_data import CommandSteps, VolumeSteps
 from drkit.sources.k3s.datastore.detect import DatastoreType
@@ -29,17 +30,9 @@ from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE
 from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps
 from drkit.sources.postgres.restore import cnpg_spec
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore, PodDatabaseSteps
-from drkit.steps.executor import StepAction
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.step_graph import PostgresDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import SshConfig
-    from drkit.restore.provision import Infrastructure
-    from drkit.steps.executor import StepCall
-    from drkit.steps.restore_journal import RestoreHistory
 
 
 class ClusterRestore:

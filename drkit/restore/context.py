@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.common.clock import Clock
+from drkit.common.config.model import Config
+from drkit.common.progress import Reporter
+from drkit.common.source_details import SourceDetails
 from drkit.restore.plan import cluster_plan
-from drkit.steps.step_graph import DatabaseDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.sources.postgres.client.connection import Dsn
+from drkit.steps.step_graph import DatabaseDetails, RestorePlan
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 

@@ -8,27 +8,21 @@ import os
 import posixpath
 import shutil
 import stat
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.common import state, tar
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.common.tar import EntryType
+from drkit.common.progress import Reporter, Task
+from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput
 from drkit.sources.objects import partial_manifests, read_export
 from drkit.vault.points import archive_names
 from drkit.vault.points.archive_reader import ArchiveSubset, list_volume_files, open_checked, stream_archive
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import SourceCopies
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from drkit.common.progress import Reporter, Task
-    from drkit.common.tar import EntryReader, TarEntry, TarInput
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 _BLOCK_BYTES = 256 * 1024
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC

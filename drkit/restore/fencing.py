@@ -6,22 +6,19 @@ Two clusters must never write at the same time. The functions are in the order i
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from drkit.common.config.sections import Target
 from drkit.common.errors import PreflightFailed, ProviderFailed, TargetNotEmpty, UsageError
+from drkit.providers.provider import DesiredResources, Provider
 from drkit.restore import old_cluster
+from drkit.restore.request import RestoreRequest
+from drkit.steps.executor import StepCall
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from drkit.common.config.sections import Target
-    from drkit.providers.provider import DesiredResources, Provider
-    from drkit.restore.request import RestoreRequest
-    from drkit.steps.executor import StepCall
-
-    StepResults = Mapping[str, Mapping[str, Any]]
+StepResults = Mapping[str, Mapping[str, Any]]
 
 
 FENCE = "fence"

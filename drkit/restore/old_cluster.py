@@ -9,26 +9,21 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import merge_members
+from drkit.common.config.sections import ClusterConfig
 from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import resource_addresses
-from drkit.providers.provider import SSH_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from drkit.common.config.sections import ClusterConfig
-    from drkit.providers.provider import OldServerStatus
-
+from drkit.providers.provider import SSH_PORT, OldServerStatus
 
 _CONNECT_SECONDS = 5.0
 

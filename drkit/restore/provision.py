@@ -7,41 +7,33 @@ external settings still refer to the old addresses.
 from __future__ import annotations
 
 import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import kubeconfig
 from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
+from drkit.common.config.sections import Target
 from drkit.common.errors import NodeUnreachable, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.providers import factory, first_boot
-from drkit.providers.provider import ADOPTED, CREATED
+from drkit.providers.provider import ADOPTED, CREATED, DesiredFirewall, DesiredResources, Provider, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal, plan_resources
 from drkit.restore import old_cluster
+from drkit.restore.context import RestoreContext
 from drkit.restore.fencing import Fence
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import AGENT, ETCD, MANIFESTS, SERVER, SSH
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import NewNode, ip_family
-from drkit.sources.k3s.restore.server_access import planned_nodes, server_from_result, server_to_result
-from drkit.steps.executor import StepAction
-from drkit.steps.step_graph import NodeDetails, ReattachDetails
+from drkit.sources.k3s.restore.server_access import TargetMachines, planned_nodes, server_from_result, server_to_result
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import NodeDetails, ReattachDetails, RestorePlan, Role
 from drkit.vault.points import archive_reader
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import Target
-    from drkit.providers.provider import DesiredFirewall, DesiredResources, Provider, ProvisionedServer
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.k3s.restore.server_access import TargetMachines
-    from drkit.steps.executor import StepCall
-    from drkit.steps.step_graph import RestorePlan, Role
-
 
 BOOT_SECONDS = 600.0
 """How long a running server may take to accept SSH and get its private address."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import state
+from drkit.common.errors import DrkitError
 from drkit.common.html import TimeAxis, html_document, html_figures, html_list, html_table
 from drkit.common.redaction import mask
 from drkit.common.text_format import (
@@ -19,15 +20,9 @@ from drkit.common.text_format import (
     printable_json,
 )
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
+from drkit.restore.restore_report import RestoreEstimate, RestoreReport, StepReport
+from drkit.steps.step_graph import RestorePlan
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.common.errors import DrkitError
-    from drkit.restore.restore_report import RestoreEstimate, RestoreReport, StepReport
-    from drkit.steps.step_graph import RestorePlan
-
 
 _STYLE = Path(__file__).with_name("restore_report.css")
 

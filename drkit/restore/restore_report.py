@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass
 from datetime import datetime
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import PreflightFailed
 from drkit.steps import executor, step_graph
 from drkit.steps import restore_journal as journal
-from drkit.steps.executor import simulate_duration
-from drkit.steps.step_graph import sort_steps
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.steps.executor import ConcurrencyGroup
-    from drkit.steps.restore_journal import RestoreHistory, UnrestoredItem
-    from drkit.steps.step_graph import RestorePlan, Step
-
+from drkit.steps.executor import ConcurrencyGroup, simulate_duration
+from drkit.steps.restore_journal import RestoreHistory, UnrestoredItem
+from drkit.steps.step_graph import RestorePlan, Step, sort_steps
 
 KILLED = "killed"
 """The status of an attempt or step that ended without recording one."""

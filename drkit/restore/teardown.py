@@ -6,15 +6,19 @@ first, which shows the effect and can be reverted.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import BULK_LIMITS
 from drkit.common.clock import parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, ProviderFailed, TargetNotEmpty
+from drkit.common.progress import Reporter
 from drkit.providers import factory, naming
+from drkit.providers.provider import Provider, ResourceResult
 from drkit.restore import old_cluster
 from drkit.restore.attempt import lock_target
 from drkit.restore.cluster_restore import find_existing_api_host
@@ -23,18 +27,10 @@ from drkit.sources.k3s.restore.cluster_api import open_api_access
 from drkit.sources.k3s.restore.server_access import target_ssh_settings
 from drkit.sources.objects.restore.isolation import reap_namespaces
 from drkit.steps import restore_journal as journal
+from drkit.steps.restore_journal import Journal
 from drkit.vault.points import archive_names
 from drkit.vault.points.archive_names import point_time
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from datetime import datetime
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.providers.provider import Provider, ResourceResult
-    from drkit.steps.restore_journal import Journal
-    from drkit.vault.points.point import Point
+from drkit.vault.points.point import Point
 
 
 @dataclass(frozen=True)

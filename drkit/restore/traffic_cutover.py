@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from operator import not_
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common import process
 from drkit.common.config.sections import DnsName
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.providers.provider import HEALTHY, DnsRecordSet
+from drkit.providers.provider import HEALTHY, DnsRecordSet, TargetHealth
 from drkit.restore import fencing, old_cluster
 from drkit.restore.plan import cluster_plan
+from drkit.restore.provision import Infrastructure
 from drkit.sources.k3s.restore.node_replacement import ip_family
-from drkit.steps.executor import StepAction
+from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import DnsDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.providers.provider import TargetHealth
-    from drkit.restore.provision import Infrastructure
-    from drkit.steps.executor import StepCall
-
 
 _HEALTHY_SECONDS = 300.0
 """Several times the load balancer's retries times its check interval, 45 s with Hetzner's defaults."""

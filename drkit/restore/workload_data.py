@@ -8,50 +8,39 @@ volumes that shared a node stay together.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served, patch_if_exists
+from drkit.cluster.kube.api import KubeApi, KubeClient, Object, get_if_exists, list_if_served, patch_if_exists
 from drkit.cluster.nodes import inventory
 from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.config.sections import CommandSourceConfig, Server
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.common.text_format import join_truncated, printable
 from drkit.restore.blocked_data import CONTINUE_HINT, may_omit_data, refusal_lookup
-from drkit.restore.context import retry_command
+from drkit.restore.context import RestoreContext, retry_command
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.restore.restore_report import COMPARED, UNVERIFIED
-from drkit.sources.commands.workload_pod import find_workload_pod
-from drkit.sources.k3s.restore.server_access import node_successors
+from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod, find_workload_pod
+from drkit.sources.k3s.restore.cluster_api import AdminApi
+from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors
 from drkit.sources.objects.restore.suspend_workloads import resume_patch
 from drkit.sources.volumes import volume_archive, volume_claims
-from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
+from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, VolumeDirectory
 from drkit.sources.volumes.volume_merge import format_names, merge_files
-from drkit.steps.executor import StepAction
-from drkit.steps.step_graph import DumpDetails, VolumeDetails
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import DumpDetails, RestorePlan, VolumeDetails
 from drkit.vault.points.archive_reader import ChecksumReader, open_checked, stream_archive
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from drkit.cluster.kube.api import KubeApi, KubeClient, Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.commands.workload_pod import SavePolicy, WorkloadPod
-    from drkit.sources.k3s.restore.cluster_api import AdminApi
-    from drkit.sources.k3s.restore.server_access import TargetMachines
-    from drkit.sources.volumes.volume_claims import Claim
-    from drkit.steps.executor import StepCall
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.points.descriptor import SourceEntry
-
+from drkit.vault.points.descriptor import SourceEntry
 
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 LOADING_ANNOTATION = "drkit.dev/loading"

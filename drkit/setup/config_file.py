@@ -10,8 +10,9 @@ import os
 import re
 import secrets
 import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.common import process, state
@@ -23,16 +24,13 @@ from drkit.setup.discover import (
     PLACEHOLDER_VAULT_URL,
     SSH_KEY_FILE,
     TOKEN_VARIABLE,
+    DiscoveredCluster,
     DiscoveredNode,
+    DiscoveredProject,
+    ProbedUrl,
+    SshLogin,
 )
 from drkit.vault.points.archive_names import slug
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.setup.discover import DiscoveredCluster, DiscoveredProject, ProbedUrl, SshLogin
-
 
 SCHEMA_FILE = "drkit.schema.json"
 

@@ -10,6 +10,7 @@ import os
 import secrets
 import shlex
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,14 +22,10 @@ from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import ProviderFailed, VaultUnreachable
 from drkit.common.redaction import register_secret
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import find_by_name, labels_of, parsing_responses, require_resource
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, labels_of, parsing_responses, require_resource
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from hcloud.storage_boxes import BoundStorageBox, BoundStorageBoxSubaccount
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 PORT = 23

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import repeat
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 import urllib3
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster import cnpg
+from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.cluster.kube import client, fields, kubeconfig
-from drkit.cluster.kube.api import list_items
+from drkit.cluster.kube.api import Object, list_items
+from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import ClusterMember, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.cluster.nodes.ssh_connection import default_key_files
 from drkit.common import process
@@ -33,16 +36,7 @@ from drkit.common.redaction import register_secret
 from drkit.providers.hetzner import project
 from drkit.sources.postgres import cnpg_databases
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from typing import TypeVar
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.nodes.inventory import ClusterMember
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 
 TOKEN_VARIABLE = "HCLOUD_TOKEN"  # noqa: S105 - the variable that the hcloud CLI uses, not a token

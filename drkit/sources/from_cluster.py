@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.cluster.nodes.inventory import cluster_machines, connect_machine
 from drkit.common.clock import SystemClock
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import ClusterConfig
 from drkit.providers.hetzner import project
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.k3s.cluster_topology import TopologySource
@@ -17,14 +19,8 @@ from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_source as volumes
+from drkit.steps.source import Source
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import ClusterConfig
-    from drkit.steps.source import Source
 
 
 def cluster_sources(config: Config) -> tuple[Source, ...]:

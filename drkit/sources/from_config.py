@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from threading import Event
-from typing import TYPE_CHECKING
 
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, DsnDatabase
 from drkit.common.errors import ConfigurationError
-from drkit.sources.postgres.client.connection import parse_dsn
+from drkit.sources.postgres.client.connection import Dsn, ServerAddress, parse_dsn
 from drkit.sources.postgres.dsn_databases import DatabaseSource, GlobalsSource
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.sources.postgres.client.connection import Dsn, ServerAddress
-    from drkit.steps.source import Source
+from drkit.steps.source import Source
 
 
 def configured_sources(config: Config) -> tuple[Source, ...]:

@@ -5,38 +5,34 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from drkit.common import process
 from drkit.common.errors import DrkitError
+from drkit.common.progress import Reporter, Task
 from drkit.steps import restore_journal as journal
+from drkit.steps.restore_journal import Attempt, RestoreHistory
+from drkit.steps.step_graph import Step
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-    from concurrent.futures import Future
-    from contextlib import AbstractContextManager
-    from typing import Protocol
 
-    from drkit.common.progress import Reporter, Task
-    from drkit.steps.restore_journal import Attempt, RestoreHistory
-    from drkit.steps.step_graph import Step
+class RestoreWork(Protocol):
+    """The preflight checks and actions of one kind of restore."""
 
-    class RestoreWork(Protocol):
-        """The preflight checks and actions of one kind of restore."""
+    def prepare(self, restore_id: str, history: RestoreHistory) -> AbstractContextManager[Mapping[str, StepAction]]:
+        """Run the preflight checks, which change nothing, and yield the actions by name.
 
-        def prepare(self, restore_id: str, history: RestoreHistory) -> AbstractContextManager[Mapping[str, StepAction]]:
-            """Run the preflight checks, which change nothing, and yield the actions by name.
+        Args:
+            history: the records of earlier attempts; empty in the first attempt.
 
-            Args:
-                history: the records of earlier attempts; empty in the first attempt.
-
-            Raises:
-                TargetNotEmpty: the target is in use.
-                PreflightFailed: another check failed.
-            """
-            ...
+        Raises:
+            TargetNotEmpty: the target is in use.
+            PreflightFailed: another check failed.
+        """
+        ...
 
 
 WARNING = "warning"

@@ -11,19 +11,14 @@ import json
 import os
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from pathlib import Path
+from typing import Any
 
 from drkit.common import state
-from drkit.common.clock import format_timestamp_ms
+from drkit.common.clock import Clock, format_timestamp_ms
 from drkit.common.redaction import mask
 from drkit.vault.points.archive_names import point_time
-
-if TYPE_CHECKING:
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.clock import Clock
-
 
 STARTED = "started"
 DONE = "done"

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from pydantic import TypeAdapter
 
 from drkit.common.errors import PreflightFailed
 from drkit.restore.request import RestoreRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
 
 Role = Literal["server", "agent"]
 

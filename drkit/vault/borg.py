@@ -12,31 +12,25 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple, TypeVar
 
 from drkit.common import errors, host_keys, process, state
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import VaultConfig
 from drkit.common.streams import new_memory_file
 from drkit.vault import borg_command, borg_locks, gate, guard
 from drkit.vault.borg_command import Repository
-from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, write_tar
+from drkit.vault.borg_create import ArchiveCreation, ArchiveImport, ArchiveProcess, SshDelay, write_tar
 from drkit.vault.borg_extract import Extraction
 from drkit.vault.local_state import borg_cache_dir, missing_repository_error, repository_id_file
 from drkit.vault.ssh_multiplexer import Multiplexer, SshConnections
-from drkit.vault.vault import Archive, ConfiguredVaults, StoredArchive, StoredFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import VaultConfig
-    from drkit.vault.borg_create import SshDelay
-    from drkit.vault.vault import ArchiveInput, VaultReader
-
+from drkit.vault.vault import Archive, ArchiveInput, ConfiguredVaults, StoredArchive, StoredFiles, VaultReader
 
 _log = logging.getLogger(__name__)
 _Writer = TypeVar("_Writer", bound=ArchiveProcess)

@@ -10,19 +10,14 @@ import hashlib
 import json
 import re
 import shlex
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import errors, host_keys
+from drkit.common.config.sections import VaultSsh
 from drkit.common.process import tail
 from drkit.vault import guard
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.common.config.sections import VaultSsh
-
 
 CONNECT_SECONDS = 15
 ALIVE_SECONDS = 15

@@ -10,9 +10,11 @@ import os
 import select
 import socket
 import subprocess
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
-from typing import IO, TYPE_CHECKING
+from pathlib import Path
+from typing import IO
 
 from drkit.common import process
 from drkit.common.errors import VaultConnectionLost
@@ -20,13 +22,7 @@ from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.vault import gate
 from drkit.vault.borg_command import EXIT_SECONDS
-from drkit.vault.vault import STALL_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from pathlib import Path
-
-    from drkit.vault.vault import ArchiveInput
+from drkit.vault.vault import STALL_SECONDS, ArchiveInput
 
 
 class SshDelay:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import subprocess
+from collections.abc import Callable
 
 from drkit.common import errors, process
 from drkit.common.streams import ReadAhead
 from drkit.vault import borg_command
 from drkit.vault.vault import STALL_SECONDS
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable
 
 
 class Extraction:

@@ -13,16 +13,12 @@ import fcntl
 import json
 import os
 import secrets
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import state
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 _HOST_PID_NAMESPACE = 0xEFFFFFFC
 """Linux's ``PROC_PID_INIT_INO``."""

@@ -8,22 +8,17 @@ does not know how far other machines had counted. A value that is used twice rev
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from datetime import datetime
+from pathlib import Path
 
 from drkit.common import state
 from drkit.common.errors import NoRepository, VaultLocked
+from drkit.common.progress import Reporter
+from drkit.vault.borg_command import BorgPaths
 from drkit.vault.guard import NONCES_PER_SECOND
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.progress import Reporter
-    from drkit.vault.borg_command import BorgPaths
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 _NONCE, _TIMESTAMP = "nonce", "manifest-timestamp"
 

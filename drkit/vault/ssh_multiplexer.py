@@ -13,17 +13,13 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.common import process
+from drkit.common.config.sections import VaultSsh
 from drkit.common.state import workspace
 from drkit.vault import borg_command, ssh_wrapper
 from drkit.vault.borg_create import SshDelay
-
-if TYPE_CHECKING:
-    from drkit.common.config.sections import VaultSsh
-
 
 _SSH_FAILED = 255
 """ssh's own exit status, as opposed to that of what it ran (ssh, "EXIT STATUS")."""

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from drkit.audit.settings.timing_model import HealthCheckTiming, TimingValue
+from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-    from drkit_lab import routing_config
+from drkit_lab import routing_config
 
 
 def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:

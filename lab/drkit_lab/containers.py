@@ -7,6 +7,7 @@ import json
 import socket
 import tarfile
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,10 @@ from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from docker import DockerClient
 from docker.errors import APIError, NotFound
+from docker.models.containers import Container
+from docker.models.networks import Network
 from docker.types import IPAMConfig, IPAMPool
 
 from drkit.common import process
@@ -24,6 +28,7 @@ from drkit_lab.docker_engine import LABEL
 from drkit_lab.topology import (
     DISK_VARIABLE,
     ContainerRole,
+    LabContainer,
     LabDatastore,
     LabSpec,
     LabTopology,
@@ -32,14 +37,7 @@ from drkit_lab.topology import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-    from docker.models.networks import Network
-
     from drkit_lab.generated_files import ContainerFile
-    from drkit_lab.topology import LabContainer
 
 
 SPEC_LABEL = f"{LABEL}.spec"

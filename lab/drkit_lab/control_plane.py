@@ -9,11 +9,14 @@ from __future__ import annotations
 import base64
 import json
 import secrets
+import subprocess
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -26,12 +29,6 @@ from drkit.common.errors import DrkitError, KubeUnreachable
 from drkit.common.state import write_durably
 from drkit_lab import packages
 from drkit_lab.ports import free_port
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 _API: Final = "kube-apiserver"
 _CERTIFICATE: Final = "tls/apiserver.crt"

@@ -5,22 +5,17 @@ from __future__ import annotations
 import json
 import secrets
 import shutil
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from drkit.common.state import state_dir, write_durably
 from drkit_lab import routing_config
 from drkit_lab.image_recipes import POSTGRES, read_recipe
 from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT, BORG, generate_ssh_key
-from drkit_lab.topology import BOX_PORT, DATABASE_PORT, ContainerRole, LabDatastore
+from drkit_lab.topology import BOX_PORT, DATABASE_PORT, ContainerRole, LabContainer, LabDatastore, LabTopology
 from drkit_lab.workload.artifacts import SITES
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from drkit_lab.topology import LabContainer, LabTopology
-
 
 PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN = "passphrase", "token", "database-password", "hcloud-token"
 _SECRETS = (PASSPHRASE, TOKEN, DATABASE_PASSWORD, HCLOUD_TOKEN)

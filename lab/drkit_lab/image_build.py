@@ -12,15 +12,19 @@ import os
 import shutil
 import tarfile
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future, as_completed
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import BinaryIO, TypeVar
 
+from docker import DockerClient
 from docker.errors import APIError, ContainerError, DockerException, ImageNotFound
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.common.state import cache_dir, exclusive_lock, workspace
 from drkit_lab import packages
 from drkit_lab.docker_engine import LABEL
@@ -34,18 +38,9 @@ from drkit_lab.image_recipes import (
     read_recipe,
 )
 from drkit_lab.k3s import real_k3s, standin_build
+from drkit_lab.k3s.real_k3s import CustomK3s
 from drkit_lab.stand_in_policy import check_stand_in_allowed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from docker import DockerClient
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.k3s.real_k3s import CustomK3s
-    from drkit_lab.topology import LabSpec
-
+from drkit_lab.topology import LabSpec
 
 _SLIM_SETTINGS = {
     "etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\npath-exclude /usr/share/doc/*\npath-exclude /usr/share/locale/*\n",

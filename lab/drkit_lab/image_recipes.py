@@ -9,13 +9,9 @@ import hashlib
 import io
 import json
 import tarfile
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 REPOSITORY = "drkit-lab"
 RECIPES_DIRECTORY = Path(__file__).parent / "images"

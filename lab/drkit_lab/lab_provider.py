@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from datetime import datetime
 
+from docker import DockerClient
 from docker.errors import DockerException
+from docker.models.containers import Container
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
+from drkit.common.progress import Reporter
 from drkit.providers import naming
-from drkit.providers.power_control import BalancerAttachment, PowerControlSpec, RemoteRevertScript
+from drkit.providers.power_control import BalancerAttachment, PowerControlSpec, ProviderRevert, RemoteRevertScript
 from drkit.providers.provider import (
     ADOPTED,
     AGENT,
@@ -20,6 +24,7 @@ from drkit.providers.provider import (
     SERVER,
     UNHEALTHY,
     UNKNOWN,
+    DesiredResources,
     DnsChange,
     DnsRecordSet,
     OldServerStatus,
@@ -31,22 +36,10 @@ from drkit.providers.provider import (
 from drkit_lab import containers, docker_engine, running_lab
 from drkit_lab.containers import RUNNING, check_inotify
 from drkit_lab.docker_engine import LABEL
-from drkit_lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, docker_name
+from drkit_lab.routing_config import LabDnsState
+from drkit_lab.topology import MEMBER_LABEL, ContainerRole, LabSpec, LabTopology, docker_name
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
-    from datetime import datetime
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.common.progress import Reporter
-    from drkit.providers.power_control import ProviderRevert
-    from drkit.providers.provider import DesiredResources
-    from drkit_lab.routing_config import LabDnsState
-    from drkit_lab.topology import LabTopology
-
-    _TargetUpdate = Callable[[Mapping[str, str]], Mapping[str, str]]
+_TargetUpdate = Callable[[Mapping[str, str]], Mapping[str, str]]
 
 
 RESTORE_LABEL = f"{LABEL}.restore"

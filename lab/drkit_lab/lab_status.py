@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit.common.errors import PreflightFailed
 from drkit_lab import containers, docker_engine, routing_config
 from drkit_lab.containers import RUNNING
-from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, locate_lab_files
+from drkit_lab.generated_files import APPEND_KEY, FULL_KEY, NODE_KEY, LabFiles, locate_lab_files
 from drkit_lab.k3s.real_k3s import is_stand_in, parse_version_line
 from drkit_lab.lifecycle import list_ready_nodes
 from drkit_lab.storage_box_server import ACCOUNTS, BACKUP_ACCOUNT
-from drkit_lab.topology import BOX_PORT, ContainerRole
+from drkit_lab.topology import BOX_PORT, ContainerRole, LabTopology
 from drkit_lab.workload.deploy import workload_status
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from docker import DockerClient
-
-    from drkit_lab.generated_files import LabFiles
-    from drkit_lab.topology import LabTopology
-
 
 MISSING = "missing"
 

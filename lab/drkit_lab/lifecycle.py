@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from docker import DockerClient
 from docker.errors import DockerException
+from docker.models.containers import Container
 
 from drkit.backup import prepare_vaults
 from drkit.common import process, shutdown
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError, DrkitError, TargetNotEmpty
+from drkit.common.progress import Reporter
 from drkit.common.state import exclusive_lock, write_durably
 from drkit.vault.borg_command import vault_identity
 from drkit_lab import containers, docker_engine, generated_files, releases, routing_config
@@ -36,23 +40,23 @@ from drkit_lab.generated_files import (
 from drkit_lab.image_build import concurrently, ensure_image, ensure_lab_node, k3s_capabilities
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.k3s import standin_build
+from drkit_lab.k3s.real_k3s import CustomK3s
 from drkit_lab.preloaded_image import ensure_preloaded
 from drkit_lab.stand_in_policy import check_stand_in_allowed
-from drkit_lab.topology import BOX_PORT, DATABASE_PORT, DNS_PORT, NODE_IMAGE, SSH_PORT, ContainerRole, required_recipes
+from drkit_lab.topology import (
+    BOX_PORT,
+    DATABASE_PORT,
+    DNS_PORT,
+    NODE_IMAGE,
+    SSH_PORT,
+    ContainerRole,
+    LabContainer,
+    LabSpec,
+    LabTopology,
+    required_recipes,
+)
 from drkit_lab.workload import artifacts
 from drkit_lab.workload.deploy import deploy_workload
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.k3s.real_k3s import CustomK3s
-    from drkit_lab.topology import LabContainer, LabSpec, LabTopology
-
 
 LOCK_TIMEOUT_SECONDS = 1800.0
 

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
 from drkit_lab.image_recipes import DEBIAN_SUITE
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 KUBERNETES_PROGRAMS = (
     "kube-apiserver",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import secrets
 import shutil
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import quote
 
 from drkit.common import process
@@ -15,11 +16,6 @@ from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.programs import START_SECONDS, unprivileged_user, wait_until_ready
 from drkit_lab.ports import free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
 
 _SUPERUSER = "postgres"
 _SETTINGS = {"fsync": "off", "shared_buffers": "256MB", "max_wal_size": "2GB"}

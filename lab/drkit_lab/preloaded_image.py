@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from docker import DockerClient
 from docker.types import Mount
 
 from drkit.common import process
 from drkit.common.errors import DrkitError
+from drkit.common.progress import Reporter
 from drkit_lab import containers
 from drkit_lab.image_build import image_exists, lock_image
 from drkit_lab.image_recipes import REPOSITORY
 from drkit_lab.k3s import standin_build
 from drkit_lab.topology import CAPABILITIES, UNCONFINED
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from drkit.common.progress import Reporter
-
 
 AIRGAP_ARCHIVE = "/var/lib/rancher/k3s/agent/images/workload.tar"
 """k3s imports this archive at startup (docs.k3s.io/installation/airgap)."""

@@ -18,32 +18,26 @@ import subprocess
 import sys
 import time
 import uuid
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
+
+from docker import DockerClient
 
 from drkit.common import process, state
 from drkit.common.config.loader import edit_config
 from drkit.common.errors import DrkitError, RestoreFailed
+from drkit.common.progress import Reporter
 from drkit.sources.postgres.wal.wal_archiver import BATCH_SECONDS
 from drkit_lab import containers, lifecycle, packages, routing_config
-from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
+from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, LabFiles, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
-from drkit_lab.topology import ContainerRole
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.topology import ContainerRole, LabSpec, LabTopology
 from drkit_lab.workload import artifacts
 from drkit_lab.workload.artifacts import SITES
 from drkit_lab.workload.deploy import prepare_images, workload_status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.generated_files import LabFiles
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.topology import LabSpec, LabTopology
-
 
 DOCUMENTS = 50
 """The number of documents that are written to each site and must survive the restore."""

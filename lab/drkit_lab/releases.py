@@ -12,26 +12,20 @@ import logging
 import os
 import re
 import urllib.request
+from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from docker import DockerClient
 from docker.errors import APIError
 from ruamel.yaml import YAML
 
 from drkit.common.errors import PreflightFailed, UsageError
+from drkit.common.progress import Reporter
 from drkit.common.state import write_durably
+from drkit_lab.generated_files import LabFiles
 from drkit_lab.packages import KUBERNETES_VERSION
 from drkit_lab.stand_in_policy import check_stand_in_allowed
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from docker import DockerClient
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.generated_files import LabFiles
-
 
 REGISTRY_VARIABLE = "DRKIT_LAB_REGISTRY"
 """A mirror to pull all releases from, or ``none`` to run the stand-ins."""

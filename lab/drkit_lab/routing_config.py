@@ -12,17 +12,12 @@ import ipaddress
 import json
 import socket
 import struct
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import DrkitError
-from drkit_lab.topology import DNS_PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from drkit_lab.topology import LabTopology
-
+from drkit_lab.topology import DNS_PORT, LabTopology
 
 HAPROXY_SOCKET = "/run/haproxy.sock"
 

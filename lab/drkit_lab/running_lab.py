@@ -7,31 +7,25 @@ removes them too.
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
+
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.common.process import tail
+from drkit.common.progress import Reporter
 from drkit.common.state import exclusive_lock
 from drkit_lab import containers, docker_engine, generated_files, routing_config
 from drkit_lab.containers import HOST_KEY, RUNNING, check_inotify
 from drkit_lab.generated_files import ContainerFile
 from drkit_lab.image_build import ensure_lab_node, image_exists, k3s_capabilities
 from drkit_lab.preloaded_image import AIRGAP_ARCHIVE, preloaded_tag
-from drkit_lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, docker_name, extra_container
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.routing_config import HaproxyCheck, HaproxyState, LabDnsState
-    from drkit_lab.topology import LabTopology
-
+from drkit_lab.routing_config import HaproxyCheck, HaproxyState, LabDnsState
+from drkit_lab.topology import SPARE_OCTETS, SSH_PORT, ContainerRole, LabSpec, LabTopology, docker_name, extra_container
 
 _BOOT_SECONDS = 120.0
 _ADDRESS_LOCK_SECONDS = 300.0

@@ -10,23 +10,19 @@ import os
 import pwd
 import shlex
 import socket
+import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
 from drkit.vault.borg import find_borg
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.ports import free_port
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-
 
 BANNER = "drkit lab: a stand-in for a Storage Box"
 _SCRIPT = (sys.executable, "-IS", str(RECIPES_DIRECTORY / "box/forced_commands.py"))

@@ -4,23 +4,17 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.config.sections import VaultSsh
 from drkit.vault.borg import BorgVault
 from drkit.vault.borg_command import Repository
-from drkit_lab.storage_box_server import run_borg_server
+from drkit.vault.vault import Vault
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.vault.vault import Vault
-    from drkit_lab.storage_box_server import BorgServer
-
 
 PASSPHRASE = "correct horse battery staple"
 

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from drkit.common.errors import FaultFailed
+from drkit.drill.faults.fault import Fault
 from tests.support.waiting import until
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.drill.faults.fault import Fault
-
-    FaultFactory = Callable[[], Fault]
-    """Creates a new instance of the same fault, as another process would."""
-    EffectCheck = Callable[[], bool]
-    """Checks for the fault's effect independently of the fault itself."""
+FaultFactory = Callable[[], Fault]
+"""Creates a new instance of the same fault, as another process would."""
+EffectCheck = Callable[[], bool]
+"""Checks for the fault's effect independently of the fault itself."""
 
 LONG = 120.0
 """A revert timer, in seconds, that outlasts every test."""

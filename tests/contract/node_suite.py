@@ -10,27 +10,21 @@ import shutil
 import socket
 import sys
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from drkit.cluster.nodes.node import Node
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.process import DeadlineExceeded
-from drkit_lab.storage_box_server import run_borg_server
+from drkit.common.streams import ProcessOutput
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.cluster.nodes.ssh import SshNode
-    from drkit.common.streams import ProcessOutput
-    from drkit_lab.storage_box_server import BorgServer
-
 
 MARK = f"31415{os.getpid()}"
 """An unusual sleep duration that identifies the processes of these tests, even beside another test run."""

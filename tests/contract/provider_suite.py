@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import PreflightFailed
-from drkit.providers.provider import DnsRecordSet
+from drkit.providers.provider import DesiredResources, DnsRecordSet, Provider
 from drkit.providers.resource_planner import for_rehearsal
-
-if TYPE_CHECKING:
-    from drkit.providers.provider import DesiredResources, Provider
 
 
 class ProviderSuite:

@@ -5,20 +5,15 @@ from __future__ import annotations
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from drkit_lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.runbooks import pages
 from tests.support.site import BORG, PASSPHRASE, Site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

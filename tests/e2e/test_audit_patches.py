@@ -9,38 +9,31 @@ import base64
 import copy
 import os
 import subprocess
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 import yaml
 
 from drkit.audit.audit_report import format_fix
-from drkit.audit.audit_snapshot import qualified_kind
+from drkit.audit.audit_snapshot import AuditSnapshot, qualified_kind
 from drkit.audit.from_live_cluster import collect_objects
+from drkit.audit.rules.rule import Finding
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED, apply_declared_patches, check_patches
+from drkit.cluster.kube.api import Object
 from drkit.common.config.patch_section import ObjectPatch
 from drkit.sources.objects.object_diff import REMOVED, diff_objects
 from drkit_lab import cnpg
 from drkit_lab.releases import MANIFEST_VARIABLE
-from tests.support.audit.cluster_changes import add_objects, config_map, deployment
+from tests.support.audit.cluster_changes import Case, add_objects, config_map, deployment
 from tests.support.audit.fix_simulator import KINDS, reschedule
-from tests.support.audit.reference_cluster import NOW, hardened, snapshot
+from tests.support.audit.reference_cluster import NOW, Objects, hardened, snapshot
 from tests.support.audit.rule_violations import CASES
 from tests.support.lab.planes import Plane, plane
 from tests.unit.audit.test_fixes import broken_cluster, rule_findings
 from tests.unit.cluster.test_patches import load_guide_patches
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.rules.rule import Finding
-    from drkit.cluster.kube.api import Object
-    from tests.support.audit.cluster_changes import Case
-    from tests.support.audit.reference_cluster import Objects
-
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]

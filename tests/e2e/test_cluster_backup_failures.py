@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -12,13 +13,7 @@ import pytest
 from tests.support.kube.flaky_api_proxy import InjectedError, flaky_api
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.lab.node_access import connect_node, shell
-from tests.support.site import PASSPHRASE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.site import Site
-
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -6,16 +6,18 @@ These tests use real API servers without nodes. See ``tests.e2e.test_restore_clu
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from importlib import resources
 from threading import Timer
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster import lease
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import LocalNode
@@ -27,25 +29,17 @@ from drkit.common.progress import PlainReporter
 from drkit.restore.context import RestoreContext
 from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.restore.cluster_api import AdminApi, ApiHost
-from drkit.sources.k3s.restore.node_steps import NodeSteps
+from drkit.sources.k3s.restore.node_steps import NodeSetups, NodeSteps
+from drkit.sources.k3s.restore.server_access import TargetMachines
 from drkit.sources.objects.restore.object_steps import BackedUpObjects, ObjectSteps, reapply_patches
 from drkit.sources.objects.restore.suspend_workloads import suspend
-from drkit.steps.executor import StepCall
+from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step, StepDetails
 from drkit.vault.points.descriptor import OK, SourceEntry
 from tests.support.kube import sample_objects
+from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-    from drkit.sources.k3s.restore.node_steps import NodeSetups
-    from drkit.sources.k3s.restore.server_access import TargetMachines
-    from drkit.steps.executor import StepAction
-    from tests.support.kube.manifest_export import Exported
-
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = pytest.mark.slow

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.postgres.postgres_pairs import PostgresPair, postgres_pair
 from tests.support.processes import command_line, descendants, environment
-from tests.support.site import PASSPHRASE, finish
+from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.site import Site
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

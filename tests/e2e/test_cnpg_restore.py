@@ -6,25 +6,19 @@ import base64
 import json
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.e2e.test_cnpg_backup import LATIN1_DATABASE, TABLES, UNUSUAL_DATABASE
 from tests.support.lab.cluster_queries import CLUSTERS, cluster_status, get_object, list_objects
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.postgres.postgres_pairs import PostgresPair
 from tests.support.processes import descendants
-from tests.support.site import PASSPHRASE
+from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.site import Site
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -12,26 +12,21 @@ import struct
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.sources.commands.presets import count_records
+from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab.packages import debian_mirror, ensure_conda_environment, ensure_debian_files
 from drkit_lab.ports import free_port
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.vault.points.descriptor import SourceEntry
-
 
 PASSWORD = """p'a"s $w#rd"""
 MARIADB = (

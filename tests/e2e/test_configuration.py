@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from tests.support.site import Site
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -14,10 +15,6 @@ from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.processes import command_line, descendants, environment, find_descendant, is_alive
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.slow
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.site import Site
+from drkit_lab.postgres import LabPostgres
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -6,13 +6,18 @@ import json
 import os
 import sqlite3
 import subprocess
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes import ssh
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore import datastore_source as datastore
@@ -33,16 +38,6 @@ from tests.support.lab.node_access import (
 )
 from tests.support.postgres import postgres_clients
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.cluster.nodes.ssh import SshNode
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

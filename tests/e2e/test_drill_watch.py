@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,10 +19,6 @@ from drkit.drill.cluster_watcher import SILENCE_SECONDS, ClusterWatcher
 from drkit.drill.record import ClusterEvent, Recorder
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 QUICK = LeaseTiming(duration=2, renew_interval=0.3, poll_interval=0.1)

@@ -7,23 +7,17 @@ import json
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.support.lab.cluster_queries import cluster_status
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, WRITES_LOST, DrillRunner, Lab
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl, ssh
-from tests.support.site import finish
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
+from tests.support.site import CommandResult, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.site import CommandResult
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -12,14 +13,9 @@ from drkit.common.errors import RestoreFailed
 from drkit.sources.postgres import roles
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.load.load_dump import RefusedObject
 from drkit.sources.postgres.restore import load_and_verify
 from tests.support.postgres.dump_routes import NAME, CaseServer, assert_reported, back_up, create_roles, start_server
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.sources.postgres.load.load_dump import RefusedObject
 
 pytestmark = pytest.mark.slow
 

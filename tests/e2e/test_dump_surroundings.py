@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,6 +19,7 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.load import refused_rows
 from drkit.sources.postgres.restore import cnpg_clone, load_and_verify, target_database
 from drkit_lab import packages
+from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.dump_routes import (
     NAME,
     ROUTES,
@@ -30,13 +31,8 @@ from tests.support.postgres.dump_routes import (
     verify_deep,
 )
 from tests.support.postgres.standby import standby
+from tests.support.site import Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 from ruamel.yaml import YAML
 
 from drkit.drill.scenario_files import bundled_dir
 from tests.support.lab.drill_runner import EXCEEDED, INVALID, PASSED, DrillRunner, Lab
-from tests.support.lab.lab_commands import COLD_START_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.site import CommandResult
-
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.site import CommandResult
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

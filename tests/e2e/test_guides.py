@@ -9,12 +9,14 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.errors import NOT_SAFE, VaultUnreachable
 from drkit.common.progress import PlainReporter
@@ -23,6 +25,7 @@ from drkit_lab.generated_files import HCLOUD_TOKEN
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.image_recipes import POSTGRES, read_recipe
 from drkit_lab.packages import install_postgresql
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.rehearse import destroy_nodes
 from drkit_lab.storage_box_server import run_storage_box
 from drkit_lab.workload import artifacts
@@ -30,20 +33,11 @@ from tests.e2e.test_volumes import build_image
 from tests.support.guide_reader import Reader, fill_in
 from tests.support.lab.cluster_queries import cluster_status
 from tests.support.lab.drill_runner import EXCEEDED, DrillRunner, Lab
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.lost_cluster import workload_images
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import guide
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from docker import DockerClient
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -8,10 +8,10 @@ import shutil
 import stat
 import subprocess
 import tarfile
+from collections.abc import Callable
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pyrage
 import pytest
@@ -19,16 +19,12 @@ import pytest
 from drkit.common.config.loader import load_config
 from drkit.vault.borg import default_encryption
 from drkit.vault.points.signing import existing_signer, load_verifier
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer
 from tests.support.processes import command_line, descendants, environment
 from tests.support.runbooks import pages
 from tests.support.site import BORG, DRKIT, PASSPHRASE, Site
 from tests.support.vault.run_key_rotation import kill_rotation_at
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

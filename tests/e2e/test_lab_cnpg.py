@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -26,10 +27,6 @@ from tests.support.lab.cluster_queries import (
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.stages import not_applicable
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, ClassVar
 
 import pytest
+from docker import DockerClient
 
 from drkit.drill import inject_faults
 from drkit.drill.faults import watchdog
@@ -15,21 +18,11 @@ from drkit.providers.power_control import ProviderRevert
 from drkit_lab import containers, running_lab
 from drkit_lab.containers import RUNNING
 from drkit_lab.lab_provider import LabPower
-from drkit_lab.topology import ContainerRole
-from tests.contract.fault_suite import LONG, FaultSuite
+from drkit_lab.topology import ContainerRole, LabTopology
+from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
+from tests.support.lab.lab_commands import LabUser
 from tests.support.lab.node_access import connect_node
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from drkit_lab.topology import LabTopology
-    from tests.contract.fault_suite import EffectCheck, FaultFactory
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

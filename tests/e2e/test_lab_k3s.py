@@ -9,22 +9,18 @@ import hashlib
 import shutil
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.image_recipes import BASE_IMAGE
 from drkit_lab.k3s import standin_build
 from tests.support.lab.docker_containers import labeled_container
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

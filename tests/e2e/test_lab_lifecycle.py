@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import json
 import signal
+from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit_lab import containers
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.lifecycle import parse_heartbeats
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh, wait_for_lab_command
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

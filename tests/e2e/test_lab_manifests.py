@@ -6,13 +6,13 @@ import json
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 import pytest
 
-from drkit.cluster.kube.api import Resource
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.kubeconfig import KubeCredentials, load_kubeconfig
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects import apply_order
@@ -25,11 +25,6 @@ from tests.support.kube import sample_objects
 from tests.support.kube.manifest_export import Exported, export
 from tests.support.lab.lab_commands import kubectl
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.client import HttpApi
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

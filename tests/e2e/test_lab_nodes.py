@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit_lab import containers, docker_engine, routing_config
 from drkit_lab.generated_files import ContainerFile
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig, Target
@@ -16,28 +18,19 @@ from drkit.providers.hetzner.cloud_api import require_resource
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
 from drkit.providers.hetzner.servers import public_addresses
-from drkit.providers.provider import HEALTHY, DnsRecordSet
+from drkit.providers.provider import HEALTHY, DesiredResources, DnsRecordSet, Provider, ProvisionedServer
 from drkit.providers.resource_planner import plan_resources
 from drkit_lab import containers, running_lab
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.lab_provider import LabProvider
-from drkit_lab.topology import ContainerRole
+from drkit_lab.topology import ContainerRole, LabTopology
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE, RecordingReporter
+from tests.support.lab.lab_commands import LabUser
 from tests.support.lab.node_access import shell
 from tests.support.lab.traffic import fetch_page, lab_inventory, resolve_name
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from drkit.providers.provider import DesiredResources, Provider, ProvisionedServer
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.topology import LabTopology
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

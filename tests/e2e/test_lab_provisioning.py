@@ -5,34 +5,27 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.common.config.loader import load_config
 from drkit.providers import factory, naming
 from drkit_lab import containers, docker_engine, running_lab
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
-from drkit_lab.topology import ContainerRole, docker_name
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.topology import ContainerRole, LabTopology, docker_name
 from tests.support import ROOT
 from tests.support.hetzner.old_cluster import RecordingReporter
-from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.traffic import fetch_page, lab_inventory, resolve_name
 from tests.support.restore.run_provisioning import PAGE, TARGET
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.topology import LabTopology
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import platform
 import shutil
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.errors import DrkitError, PreflightFailed, UsageError
 from drkit.common.progress import PlainReporter
@@ -25,13 +27,6 @@ from drkit_lab.topology import LabSpec
 from drkit_lab.workload import artifacts
 from tests.support.lab.image_mirror import Mirror, serving
 from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl, ssh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit_lab import docker_engine
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.lab.lab_commands import COLD_START_SECONDS, run_ssh
 from tests.support.site import BORG, PASSPHRASE, Site
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from docker import DockerClient
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit.service.monitor import prometheus
@@ -19,15 +21,9 @@ from tests.e2e.test_schedule_once import NIGHTLY
 from tests.support import ROOT
 from tests.support.prometheus import pushgateway, query_api, run_prometheus
 from tests.support.schedule.schedulers import BACKUP, running_scheduler, simulate_downtime, stop_scheduler
+from tests.support.site import Site
 from tests.support.waiting import until
 from tests.unit.monitor.test_metrics import parse_metrics, sample_status
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

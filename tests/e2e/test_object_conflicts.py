@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
-from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common.errors import RestoreFailed
-from drkit.sources.objects.restore.apply import apply
+from drkit.sources.objects.restore.apply import ApplySummary, apply
 from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.lab.planes import Plane, plane
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-    from drkit.sources.objects.restore.apply import ApplySummary
-
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.sources.objects import restorable
 from drkit.sources.objects.dry_run import dry_run_objects
 from drkit.sources.objects.restore.apply import ObjectsRefused, apply
 from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.object_verification import verify_objects
+from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-    from tests.support.kube.manifest_export import Exported
-
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

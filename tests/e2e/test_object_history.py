@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common.errors import KubeRefused
 from drkit.sources.k3s.restore.cluster_api import resume_workloads
 from drkit.sources.objects.restore.apply import apply
@@ -34,15 +34,9 @@ from tests.e2e.test_object_fidelity import (
     deployment,
     owned_by,
 )
+from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-    from tests.support.kube.manifest_export import Exported
-
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -6,14 +6,16 @@ import base64
 import json
 import secrets
 import subprocess
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 import urllib3
 import yaml
+from docker import DockerClient
 
 from drkit.common.config.loader import load_config
 from drkit.vault.borg import open_vaults
@@ -35,12 +37,7 @@ from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.vault.paused_storage_box import PausableRepository
 from tests.support.waiting import until
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from docker import DockerClient
-
-    Record = Callable[[str, object], None]
+Record = Callable[[str, object], None]
 
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import pytest
 
-from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.dsn_databases import open_dump
 from drkit.sources.postgres.restore import load_and_verify, staging_database, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
+from drkit.vault.points.descriptor import SourceEntry
+from drkit_lab.postgres import LabPostgres
 from tests.e2e.test_round_trip import COMPLEX_SCHEMA
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.builders import source
@@ -22,14 +26,6 @@ from tests.support.kube.fake_pod import LocalPod
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.common.errors import DrkitError
-    from drkit.common.source_details import SourceDetails
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit_lab.postgres import LabPostgres
 
 pytestmark = pytest.mark.slow
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -28,15 +29,10 @@ from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.vault.borg import open_vaults
 from drkit.vault.points.catalog import Catalog
 from drkit_lab import packages
+from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.site import finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.postgres import LabPostgres
 
 pytestmark = pytest.mark.slow
 

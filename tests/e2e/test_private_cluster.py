@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -11,13 +12,7 @@ from drkit.cluster.kube import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import KubeUnreachable
-from tests.support.site import PASSPHRASE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.site import Site
-
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

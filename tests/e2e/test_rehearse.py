@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit_lab import containers
-from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from docker import DockerClient
-
-    from tests.support.lab.lab_commands import LabUser
-
-    Record = Callable[[str, object], None]
+Record = Callable[[str, object], None]
 
 pytestmark = [pytest.mark.docker, pytest.mark.real, pytest.mark.timeout(COLD_START_SECONDS)]
 

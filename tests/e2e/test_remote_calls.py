@@ -5,18 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from drkit_lab.storage_box_server import run_storage_box
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.site import Site
+from drkit_lab.storage_box_server import BorgServer, run_storage_box
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

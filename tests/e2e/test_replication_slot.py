@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -16,7 +16,7 @@ from drkit.restore.request import RestoreRequest
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.restore.point_in_time import PointInTimeRecovery
 from drkit.sources.postgres.wal import replication, wal_archiver, wal_maintenance
-from drkit.sources.postgres.wal.replication import SlotDropped
+from drkit.sources.postgres.wal.replication import SlotDropped, WalPrimary
 from drkit.sources.postgres.wal.wal_archiver import WalArchiver, archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_streams import WalStream, free_wal_bytes
 from drkit.vault.borg import open_vaults
@@ -24,11 +24,6 @@ from drkit.vault.points.catalog import Catalog
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.archived_server import Shop, shop
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.sources.postgres.wal.replication import WalPrimary
 
 pytestmark = pytest.mark.slow
 

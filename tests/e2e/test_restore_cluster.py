@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
-from tests.support.lab.lab_commands import COLD_START_SECONDS
+from drkit_lab.postgres import LabPostgres
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import CLUSTER, DATABASE, SPARES, LostCluster, back_up_and_destroy, wait_for_command
 from tests.support.site import Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.lab.lab_commands import LabUser
-
 
 PARTITION_SECONDS = 70.0
 """Longer than the keepalive timeout of the connections."""

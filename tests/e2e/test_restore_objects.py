@@ -7,30 +7,24 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Network
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.sources.objects.restore.apply import apply
 from drkit.sources.objects.restore.isolation import rename_in_objects
-from drkit.sources.objects.restore.object_selection import parse_selector, select_objects, spool_objects
+from drkit.sources.objects.restore.object_selection import SpooledObjects, parse_selector, select_objects, spool_objects
 from drkit.sources.objects.restore.object_verification import verify_objects
 from drkit_lab.image_recipes import POSTGRES
 from drkit_lab.topology import LabSpec, plan_topology
 from drkit_lab.workload import artifacts
 from tests.support.kube import sample_objects
+from tests.support.kube.manifest_export import Exported
 from tests.support.lab.planes import Plane, plane
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.sources.objects.restore.object_selection import SpooledObjects
-    from tests.support.kube.manifest_export import Exported
-
 
 # Building the control plane needs the same tools as the lab.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]

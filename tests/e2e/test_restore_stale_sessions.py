@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.errors import TargetNotEmpty
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed
+from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed
 from drkit.sources.postgres.restore import load_and_verify
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name, staging_name, terminate_stale_sessions
 from drkit.sources.postgres.restore.target_database import TargetDatabase
+from drkit.vault.points.descriptor import SourceEntry
+from drkit_lab.postgres import LabPostgres
 from tests.e2e.test_pod_restore import FixedDestination, SilentTask, dump_to_vault
 from tests.support.kube.fake_pod import LocalPod
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.sources.postgres.client.sql_session import ManagedSession
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.vault.memory_vault import MemoryVault
+from tests.support.vault.memory_vault import MemoryVault
 
 pytestmark = pytest.mark.slow
 

@@ -2,35 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hcloud
 import pytest
-from hcloud.load_balancers import LoadBalancerTarget, LoadBalancerTargetLabelSelector
+from docker import DockerClient
+from docker.models.containers import Container
+from hcloud.load_balancers import BoundLoadBalancer, LoadBalancerTarget, LoadBalancerTargetLabelSelector
 from ruamel.yaml import YAML
 
 from drkit_lab import containers, running_lab
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.generated_files import ContainerFile
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.topology import ContainerRole, docker_name
 from tests.support.hetzner.old_cluster import RecordingReporter, power_off
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.lost_cluster import spare_machines, wait_for_command
 from tests.support.lab.small_clusters import TARGET, RestoredCluster, SmallCluster, small_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-    from hcloud.load_balancers import BoundLoadBalancer
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.site import Site
-
+from tests.support.site import Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

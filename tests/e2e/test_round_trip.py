@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.sources.postgres.client.connection import libpq_environment
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.site import Site
+from drkit_lab.storage_box_server import BorgServer
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pyrage
 import pytest
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit_lab import docker_engine, running_lab
@@ -21,18 +22,10 @@ from drkit_lab.generated_files import HCLOUD_TOKEN, TARGET, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.rehearse import declare_coredns_patch
 from tests.support.hetzner.old_cluster import power_off
-from tests.support.lab.lab_commands import COLD_START_SECONDS
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
 from tests.support.lab.lost_cluster import SPARES, workload_images
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 

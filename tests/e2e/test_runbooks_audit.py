@@ -9,28 +9,21 @@ import json
 import os
 import re
 import signal
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from docker import DockerClient
 
 from drkit.cli.audit import FINDINGS_EXIT_CODE
 from drkit.common.progress import PlainReporter
 from drkit_lab import running_lab
 from drkit_lab.generated_files import HCLOUD_TOKEN, locate_lab_files
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
-from tests.support.lab.lab_commands import COLD_START_SECONDS, ssh
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, ssh
 from tests.support.lab.runbook_environment import RunbookLab, finish
 from tests.support.runbooks import ALERTS, AUDIT, pages
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.ordered, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 from psycopg import sql
 
 from tests.support.runbooks import pages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.site import Site
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

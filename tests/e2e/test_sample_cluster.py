@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit_lab.generated_files import write_separate_config
 from tests.support.lab.lab_commands import COLD_START_SECONDS
-
-if TYPE_CHECKING:
-    from tests.support.site import Site
-
+from tests.support.site import Site
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 

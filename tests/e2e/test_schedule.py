@@ -6,12 +6,14 @@ import json
 import os
 import shutil
 import subprocess
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.common.clock import format_timestamp
+from drkit_lab.storage_box_server import BorgServer
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL, ssh_options
 from tests.support.http_sink import sink
 from tests.support.processes import descendants, find_descendant, is_alive
@@ -26,11 +28,6 @@ from tests.support.schedule.schedulers import (
 )
 from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

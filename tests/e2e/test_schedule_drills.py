@@ -6,10 +6,10 @@ The cluster is only an in-memory API server, and the rehearsal has no Docker eng
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.drill.verdict import INVALID, PASSED, outcome_label
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.support.http_sink import sink
@@ -22,11 +22,8 @@ from tests.support.schedule.schedulers import (
     simulate_downtime,
     stop_scheduler,
 )
+from tests.support.site import Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
-    from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -13,9 +13,6 @@ from tests.support.http_sink import Sink, sink
 from tests.support.processes import descendants, find_descendant, is_alive
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 pytestmark = pytest.mark.slow
 

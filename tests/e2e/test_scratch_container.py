@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,10 +18,6 @@ from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
 from tests.support.postgres.stand_in_image import docker, require_docker
 from tests.support.site import Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

@@ -8,9 +8,10 @@ import json
 import secrets
 import shutil
 import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, quote_plus
 
 import pyrage
@@ -24,22 +25,16 @@ from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.sources.k3s import file_archive
+from drkit.steps.source import SourceStream
 from drkit.vault.borg import open_vaults
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer
 from tests.support.hetzner import hetzner_stub
 from tests.support.http_sink import Sink, sink
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.leak_detector import LeakDetector, encoded_forms
 from tests.support.site import Site
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    from drkit.steps.source import SourceStream
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.kube.api_server import MemoryApi
 
 pytestmark = pytest.mark.slow
 

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import io
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import SourceFailed
 from drkit.restore.extract_files import unpack_node_files
 from drkit.sources.k3s import file_archive
 from drkit.sources.k3s.server_files import ServerFilesSource
 from tests.support.lab.lab_commands import COLD_START_SECONDS
 from tests.support.lab.node_access import connect_node, read_source, shell
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.nodes.ssh import SshNode
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -5,31 +5,26 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit.cluster.kube import client, kubeconfig
+from drkit.cluster.kube.api import PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.wal.wal_streams import _RELAY_SCRIPT
 from drkit_lab import running_lab
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import _import_archive
 from tests.e2e.test_volumes import build_image
 from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from drkit.cluster.kube.api import PodProcess
-    from drkit_lab.postgres import LabPostgres
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(COLD_START_SECONDS)]
 

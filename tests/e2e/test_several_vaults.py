@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from tests.e2e.test_vault_failures import LARGE_TABLE_SQL
+from tests.support.site import Site
 from tests.support.vault import borg_segments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
@@ -17,13 +17,8 @@ from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.processes import descendants, is_alive
-from tests.support.site import finish
+from tests.support.site import Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
@@ -17,9 +17,6 @@ from tests.support.processes import find_descendants, is_alive
 from tests.support.site import Site, finish
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.slow
 

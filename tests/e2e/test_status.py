@@ -6,8 +6,8 @@ import json
 import re
 import signal
 import tarfile
+from collections.abc import Iterator
 from io import BytesIO
-from typing import TYPE_CHECKING
 
 import pyrage
 import pytest
@@ -16,12 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support import html_checks
 from tests.support.http_sink import Sink, sink
-from tests.support.site import PASSPHRASE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.site import Site
+from tests.support.site import PASSPHRASE, Site
 
 pytestmark = pytest.mark.slow
 

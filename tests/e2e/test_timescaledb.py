@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from docker import DockerClient
 
 from drkit.backup.verify_deep import ContentReport
 from drkit.common.progress import PlainReporter
@@ -17,17 +19,9 @@ from drkit_lab.packages import install_postgresql
 from drkit_lab.ports import free_port
 from drkit_lab.postgres import LabPostgres
 from tests.support.lab.docker_containers import labeled_container
+from tests.support.lab.lab_commands import LabUser
 from tests.support.postgres.dump_routes import CaseServer, back_up, verify_deep
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow]
 

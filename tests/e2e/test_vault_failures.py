@@ -6,21 +6,16 @@ import json
 import os
 import signal
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from drkit_lab.ports import free_port
-from drkit_lab.storage_box_server import run_borg_server
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 from tests.support.site import BORG, PASSPHRASE, Site, finish
 from tests.support.tcp_proxy import cutting_proxy
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
 
 pytestmark = pytest.mark.slow
 

@@ -9,14 +9,17 @@ import json
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hcloud
 import pytest
+from docker import DockerClient
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.common.progress import PlainReporter
 from drkit.sources.volumes import volume_claims
 from drkit_lab import running_lab
@@ -24,22 +27,13 @@ from drkit_lab.generated_files import IMAGE, LOCATION, SERVER_TYPE
 from drkit_lab.hetzner_api.container_backend import serve_lab_api
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import BASE_IMAGE, ContextFile, ImageRecipe
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import _import_archive
 from tests.support.lab.csi_controller import CsiController
-from tests.support.lab.lab_commands import COLD_START_SECONDS, kubectl
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser, kubectl
 from tests.support.lab.lost_cluster import wait_for_command
 from tests.support.site import PASSPHRASE, Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.lab.lab_commands import LabUser
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(COLD_START_SECONDS)]
 

@@ -5,25 +5,21 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
 from drkit.common.errors import VerificationFailed
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.client.database_access import PsycopgSession
 from drkit.sources.postgres.scratch.server import unpack_base_backup
 from drkit.sources.postgres.wal import wal_recovery
-from drkit.sources.postgres.wal.wal_archive import recovery_windows
+from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, recovery_windows
 from drkit.sources.postgres.wal.wal_archiver import archive_now, back_up_stream
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.sources.postgres.wal.wal_verification import choose_time, compare_with_dump, verify_time
 from tests.support.postgres.archived_server import Shop, shop
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow
 
 pytestmark = pytest.mark.slow
 

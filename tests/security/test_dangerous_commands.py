@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -13,21 +15,15 @@ from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
+from drkit.providers.provider import ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.steps import restore_journal as journal
 from drkit.vault.borg import open_vaults
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.restore.test_restore_plan import SOURCES, FakeSource
 from tests.contract.restore.test_traffic_cutover import fast_provider
 from tests.support.hetzner import old_cluster
 from tests.support.security.restores import project, website
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.providers.provider import ProvisionedServer
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 RESTORE = "20250301t040000z-abc123"
 EXPIRED = "2025-03-02T04:00:00Z"

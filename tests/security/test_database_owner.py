@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import psycopg
 import pytest
@@ -13,25 +15,18 @@ import pytest
 from drkit.common.errors import SourceFailed
 from drkit.sources.k3s.datastore.external_datastores import _query_kine
 from drkit.sources.postgres import dump, system_catalog
-from drkit.sources.postgres.client.connection import parse_dsn
-from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.connection import Dsn, parse_dsn
+from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import quote_identifier
 from drkit.sources.postgres.dsn_databases import GlobalsSource
+from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.pooler import pooler
+from tests.support.site import Site
 from tests.support.stages import not_applicable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.sources.postgres.client.database_access import DumpSource
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.site import Site
-
-    DatabaseRoute = Callable[[str], DumpSource]
+DatabaseRoute = Callable[[str], DumpSource]
 
 # The trap writes to the server's log, which works in read-only transactions and survives a rollback.
 TRAP = """

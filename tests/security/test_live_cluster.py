@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import select
 import socket
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,7 +22,7 @@ from drkit.providers.ssh_provider import SshProvider
 from drkit.restore import cluster_restore
 from drkit.restore.traffic_cutover import CutoverSteps
 from drkit.sources.k3s.restore import cluster_api
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
 from tests.contract.restore.test_traffic_cutover import TOKEN, Restore, fast_provider, start_restore, with_options
@@ -29,13 +31,6 @@ from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.security.restores import project, reconfigured, website
 from tests.unit.restore.test_resolve_spec import make_backup, reference_sources, resolve_restore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 PRIVATE = ClusterConfig(name="docfast", ssh=SshConfig(jump="bastion"))
 UNROUTED = "203.0.113.7"

@@ -5,26 +5,21 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.sources.k3s.datastore.external_datastores import _with_tunnel
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.security.checking import run_check
 from tests.support.site import PASSPHRASE, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 

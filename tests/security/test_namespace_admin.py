@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 import yaml
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
@@ -20,7 +24,7 @@ from drkit.common.progress import PlainReporter
 from drkit.service.cronjobs.kustomize import render_tree, write_tree
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.cluster_checks import ApiPermission
-from drkit.setup.checks.runner import run_check
+from drkit.setup.checks.runner import CheckResult, run_check
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION, suspend
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_claims
@@ -29,20 +33,10 @@ from drkit.vault.points import descriptor, signing
 from drkit_lab.packages import ensure_kubernetes
 from tests.support.kube.api_permissions import covers
 from tests.support.kube.api_server import memory_api, resource
-from tests.support.kube.fake_pod import LocalPod
+from tests.support.kube.fake_pod import LocalExecution, LocalPod
 from tests.support.schedule import cronjobs_tree
+from tests.support.site import Site
 from tests.unit.cluster import test_cnpg, test_volume_claims
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit.setup.checks.runner import CheckResult
-    from tests.support.kube.fake_pod import LocalExecution
-    from tests.support.site import Site
-
 
 TENANTS = ("shop", "x" * 62 + "a", "x" * 62 + "b")
 DATABASES = [{"cnpg": f"{namespace}/db", "databases": ["one", "two"]} for namespace in TENANTS]

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.support.postgres.dump_routes import back_up, start_server
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 OBJECTS = {
     "table account": "(id int check (id > 0))",

@@ -11,27 +11,22 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgpack  # type: ignore[import-untyped]
 import psycopg
 import pytest
 
 from drkit.sources.postgres.client.sql_session import quote_literal
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer
 from tests.support import ROOT
 from tests.support.processes import command_line, is_alive
+from tests.support.site import Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.site import Site
-
 
 RESTRICTED = (sys.executable, "-P", str(ROOT / "tests/support/security/restricted.py"))
 HOSTS = ("root", "user", "pod", "root in the unit")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,9 +12,7 @@ from tests.support.builders import signer
 from tests.support.http_sink import sink
 from tests.support.runbooks import ALERTS, pages
 from tests.support.security.simulation import Simulation, rows
-
-if TYPE_CHECKING:
-    from tests.support.site import Site
+from tests.support.site import Site
 
 
 def _volume(files: int, size: int) -> dict[str, Any]:

@@ -8,15 +8,12 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.common import sqlite_sandbox
 from drkit.common.errors import SourceFailed, VerificationFailed
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 EXPLOIT = """
 import os, socket

@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 import yaml
@@ -15,15 +16,8 @@ from drkit.setup.checks.credential_checks import SFTP_PORTS
 from drkit_lab.ports import free_port
 from drkit_lab.storage_box_server import LoopbackStorageBox, run_storage_box
 from tests.support.security.checking import run_check
-from tests.support.site import PASSPHRASE
+from tests.support.site import PASSPHRASE, Site
 from tests.support.vault.storage_box import client, install_key, sftp, ssh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.site import Site
-
 
 APPEND_ONLY = 'restrict,command="borg-1.4 serve --append-only" '
 KEY_CHECK = "SSH key of vault databases"

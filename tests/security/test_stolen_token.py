@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hcloud
 import pytest
 
 from drkit.common.config.model import Config
 from drkit.setup.checks import hetzner_checks
-from drkit.setup.checks.runner import run_check
+from drkit.setup.checks.runner import CheckResult, run_check
 from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend, add_storage_box
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.setup.checks.runner import CheckResult
-
 
 TOKEN = {"token": {"env": "STOLEN"}}
 SECTIONS = {

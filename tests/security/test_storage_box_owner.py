@@ -6,23 +6,19 @@ import json
 import shutil
 import tempfile
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.storage_box_server import run_borg_server
 from tests.support.runbooks import pages
 from tests.support.site import PASSPHRASE, Site
 from tests.support.vault import borg_segments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.postgres import LabPostgres
-
 
 DATABASE, TARGET = "box_owner_source", "box_owner_target"
 SHOP = "database/shop"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -11,10 +12,6 @@ from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.sources.postgres.restore.single_table import TableRequest, restore_table
 from tests.support.postgres.dump_routes import NAME, CaseBackup, CaseServer, back_up, start_server
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 # Sequences survive a rollback.
 SCHEMA = """

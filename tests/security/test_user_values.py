@@ -6,8 +6,10 @@ import base64
 import json
 import shlex
 import traceback
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,13 +25,7 @@ from tests.support.http_sink import sink
 from tests.support.kube.api_server import DEPLOYMENTS, memory_api
 from tests.support.kube.command_pod import command_pod
 from tests.support.postgres.dump_routes import CaseServer, start_server
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from tests.support.site import Site
-
+from tests.support.site import Site
 
 VALUE = "s3cr3t0value"
 TABLE = "x;touch \u202e\u009b"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -13,12 +13,7 @@ from drkit.common.streams import MemoryStream
 from drkit.vault.points import archive_names, signing
 from drkit.vault.points.selection import select_newest
 from tests.support.security.simulation import Simulation, rows
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.site import Site
-
+from tests.support.site import Site
 
 DATA = rows(orders=900)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -11,10 +12,6 @@ from drkit.common.clock import format_timestamp
 from drkit.vault.points.descriptor import FAILED, OK, Descriptor, SourceEntry, Summary, Verification
 from drkit.vault.points.point import Point
 from drkit.vault.points.signing import Signer, Verifier
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 

@@ -7,20 +7,17 @@ import os
 import shlex
 import subprocess
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ruamel.yaml import YAML
 
 from tests.support import ROOT
 from tests.support.lab.runbook_environment import finish
+from tests.support.runbooks import Page
 from tests.support.site import DRKIT, PASSPHRASE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from tests.support.runbooks import Page
 
 
 def fill_in(page: Page, values: Mapping[str, str]) -> Page:

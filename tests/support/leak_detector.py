@@ -5,22 +5,16 @@ from __future__ import annotations
 import base64
 import json
 import threading
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, quote_plus
 
 from tests.support.processes import command_line, descendants, environment
-from tests.support.site import DRKIT, finish
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from tests.support.site import CommandResult, Site
-
+from tests.support.site import DRKIT, CommandResult, Site, finish
 
 _SECONDS = 900.0
 _POLL_SECONDS = 0.03

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.vault import guard
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def descendants(pid: int) -> list[int]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import urllib3
@@ -14,11 +16,6 @@ from drkit.common import process
 from drkit_lab.ports import free_port
 from tests.support import ROOT
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 _DOWNLOAD_DIRECTORY = ROOT / "build/prometheus"
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 DIRECTORY = ROOT / "runbooks"
 AUDIT = DIRECTORY / "audit"

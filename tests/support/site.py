@@ -6,20 +6,16 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import psycopg
+
+from drkit_lab.postgres import LabPostgres
 from tests.support.forked_drkit import run_forked
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import psycopg
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.runbooks import Block, Page
-
+from tests.support.runbooks import Block, Page
 
 DRKIT = str(Path(sys.executable).parent / "drkit")
 BORG = str(Path(sys.executable).parent / "borg")

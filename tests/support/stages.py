@@ -7,14 +7,11 @@ PYTEST_DONT_REWRITE: ``conftest.py`` imports this module before it registers it.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import pytest
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
 
 STAGES = ("quick", "slow", "hours")
 _NOT_APPLICABLE = "not applicable: "

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 from drkit.common.errors import SourceFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 NAME = "docfast.20260301T120000Z-abc123.database-billing-0123abcd"
 """An archive name in drkit's format."""

@@ -6,14 +6,11 @@ import os
 import re
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def run_pytest(directory: Path, source: str, *options: str) -> tuple[int, list[str]]:

@@ -8,17 +8,13 @@ import socket
 import subprocess
 import tempfile
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 ENGINE = ROOT / "tools/engine"
 NOBODY = 65534

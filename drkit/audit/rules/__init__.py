@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.rules import (
     backups,
     failure_timing,
@@ -16,11 +17,7 @@ from drkit.audit.rules import (
     servers_and_etcd,
 )
 from drkit.audit.rules.rule import SEVERITIES, AuditRule, Finding, RuleInput
-
-if TYPE_CHECKING:
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import TimingSettings
-
+from drkit.audit.settings.timing_model import TimingSettings
 
 RULES: Final[tuple[AuditRule, ...]] = (
     *servers_and_etcd.SERVER_RULES,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from drkit.audit.audit_snapshot import BACKUPS
+from drkit.audit.audit_snapshot import BACKUPS, BackupState
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
@@ -20,16 +21,10 @@ from drkit.audit.rules.rule import (
 )
 from drkit.cluster.cnpg import CLUSTER_LABEL
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.config.sections import source_matches
 from drkit.sources.commands.presets import preset_for_image, repository
 from drkit.sources.volumes.volume_claims import pod_claims
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.audit.audit_snapshot import BackupState
-    from drkit.cluster.kube.api import Object
-
 
 _BACKUP_RUNBOOK: Final = runbook_path("backups")
 _WEEK: Final = timedelta(days=7)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from drkit.audit import outage_model
 from drkit.audit.rules.rule import (
@@ -19,13 +20,8 @@ from drkit.audit.rules.rule import (
     object_patch,
     runbook_path,
 )
+from drkit.audit.settings.timing_model import WorkloadTiming
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.audit.settings.timing_model import WorkloadTiming
-
 
 _RUNBOOK: Final = runbook_path("timing")
 _MAX_EVICTION_SECONDS: Final = 60.0

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from drkit.audit import outage_model
 from drkit.audit.audit_snapshot import BALANCER, PROVIDER, is_server
@@ -20,15 +21,10 @@ from drkit.audit.rules.rule import (
     runbook_path,
     shell_command,
 )
+from drkit.audit.settings.timing_model import HealthCheckTiming
 from drkit.cluster.k3s import API_PORT
 from drkit.cluster.kube import fields
 from drkit.providers.hetzner.project import resource_addresses
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.audit.settings.timing_model import HealthCheckTiming
-
 
 _RUNBOOK: Final = runbook_path("load-balancer")
 _MAX_DETECTION_SECONDS: Final = 15.0

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from drkit.audit.audit_snapshot import PATCHES
 from drkit.audit.rules.rule import HIGH, MEDIUM, AuditRule, Finding, Fix, RuleInput, runbook_path
-from drkit.cluster.declared_patches import CONFLICT, REFUSED, select_drifted
+from drkit.cluster.declared_patches import CONFLICT, REFUSED, PatchResult, select_drifted
 from drkit.common.text_format import join_truncated
 from drkit.sources.objects.object_diff import ADDED
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.declared_patches import PatchResult
-
 
 _RUNBOOK: Final = runbook_path("patches")
 _MAX_FIELDS_SHOWN: Final = 3

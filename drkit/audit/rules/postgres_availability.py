@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.audit import failure_paths, outage_model
 from drkit.audit.audit_snapshot import BACKUPS, REPLICATION
@@ -24,17 +25,11 @@ from drkit.audit.rules.rule import (
     shell_command,
 )
 from drkit.audit.settings.postgres_timing import find_operator_deployment, instance_pods, read_operator_version
-from drkit.audit.settings.timing_model import apply_overrides
+from drkit.audit.settings.timing_model import DatabaseTiming, TimingSettings, apply_overrides
 from drkit.cluster.cnpg import synchronous_mode
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.drill.resolved_scenario import SQL_WRITE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.audit.settings.timing_model import DatabaseTiming, TimingSettings
-    from drkit.cluster.kube.api import Object
-
 
 _RUNBOOK: Final = runbook_path("postgres")
 _OLDEST, _NEWEST = (1, 25), (1, 30)

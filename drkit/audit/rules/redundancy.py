@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.audit.rules.rule import (
     CNPG_API_VERSION,
@@ -32,12 +33,7 @@ from drkit.audit.rules.rule import (
 from drkit.audit.settings.kubernetes_timing import WORKLOAD_KINDS
 from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.kube.api import Object
-
+from drkit.cluster.kube.api import Object
 
 _REPLICA_RUNBOOK: Final = runbook_path("replicas")
 _STATEFUL_ADVICE: Final = (

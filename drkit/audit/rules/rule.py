@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.audit import outage_model
-from drkit.audit.audit_snapshot import is_server, pod_nodes
+from drkit.audit.audit_snapshot import AuditSnapshot, is_server, pod_nodes
 from drkit.audit.settings.kubernetes_timing import DEFAULT_EVICTION, WORKLOAD_KINDS, desired_replicas, is_ingress
+from drkit.audit.settings.timing_model import TimingSettings, WorkloadTiming
 from drkit.cluster.cnpg import POOLER_LABEL
 from drkit.cluster.k3s import node_api_port
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import TimingSettings, WorkloadTiming
-    from drkit.cluster.kube.api import Object
-
+from drkit.cluster.kube.api import Object
 
 CNPG_API_VERSION: Final = "postgresql.cnpg.io/v1"
 CRITICAL, HIGH, MEDIUM, LOW = "critical", "high", "medium", "low"

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from drkit.audit.audit_snapshot import CERTIFICATES, INGRESS_CERTIFICATES, PROVIDER
+from drkit.audit.audit_snapshot import CERTIFICATES, INGRESS_CERTIFICATES, PROVIDER, CertificateInfo
 from drkit.audit.rules.rule import (
     CRITICAL,
     HIGH,
@@ -25,14 +26,8 @@ from drkit.audit.rules.rule import (
     shell_command,
 )
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.providers.hetzner.project import target_matches
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.audit.audit_snapshot import CertificateInfo
-    from drkit.cluster.kube.api import Object
-
 
 _NETWORK_RUNBOOK: Final = runbook_path("network")
 _ANY_SOURCE: Final = frozenset({"0.0.0.0/0", "::/0"})

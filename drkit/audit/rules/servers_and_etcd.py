@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from drkit.audit import outage_model
 from drkit.audit.audit_snapshot import DATASTORE, ETCD, PROVIDER, is_etcd_member, is_server
@@ -21,14 +22,9 @@ from drkit.audit.rules.rule import (
 from drkit.audit.settings.kubernetes_timing import read_k3s_args, read_server_version
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.text_format import join_host_port
 from drkit.providers.hetzner.project import server_location
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-
 
 _SERVER_RUNBOOK: Final = runbook_path("control-plane")
 _MIN_HA_SERVERS: Final = 3

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from drkit.audit.audit_snapshot import is_etcd_member, is_server
+from drkit.audit.audit_snapshot import AuditSnapshot, is_etcd_member, is_server
 from drkit.audit.settings import postgres_timing, request_routing
 from drkit.audit.settings.kubernetes_timing import (
     ETCD_ELECTION_TIMEOUT,
@@ -15,14 +16,8 @@ from drkit.audit.settings.kubernetes_timing import (
     read_server_version,
     read_workloads,
 )
-from drkit.audit.settings.timing_model import TimingSettings
+from drkit.audit.settings.timing_model import HealthCheckTiming, TimingSettings
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import HealthCheckTiming
 
 
 def read_settings(snapshot: AuditSnapshot, checks: Sequence[HealthCheckTiming] = ()) -> TimingSettings:

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
 
-from drkit.audit.audit_snapshot import is_server, pod_nodes
+from drkit.audit.audit_snapshot import AuditSnapshot, is_server, pod_nodes
 from drkit.audit.settings.timing_model import KubeletProbeTiming, NodeLoss, TimingValue, WorkloadTiming
 from drkit.cluster.k3s import node_args
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.config.time_formats import try_parse_duration
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.cluster.kube.api import Object
-
 
 ETCD_ELECTION_TIMEOUT: Final = TimingValue(5, "k3s default: ElectionTimeout in pkg/etcd/etcd.go")
 DEFAULT_HEARTBEAT: Final = TimingValue(10, "kubelet's default: a quarter of the lease of 40 s")

@@ -7,21 +7,16 @@ pkg/management/postgres/webserver/client/remote/instance.go (status timeout), do
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
-from drkit.audit.audit_snapshot import pod_nodes
+from drkit.audit.audit_snapshot import AuditSnapshot, pod_nodes
 from drkit.audit.settings.kubernetes_timing import desired_replicas, read_eviction
 from drkit.audit.settings.timing_model import DatabaseTiming, OperatorTiming, PoolerTiming, Standbys, TimingValue
 from drkit.cluster.cnpg import CLUSTER_LABEL, POOLER_LABEL, synchronous_mode
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.common.config.time_formats import try_parse_duration
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.cluster.kube.api import Object
-
 
 STAND_IN: Final = "cnpg-stand-in"
 _OPERATOR_NAMES: Final = frozenset({"cloudnative-pg", STAND_IN})

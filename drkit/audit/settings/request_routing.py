@@ -8,21 +8,16 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.settings.kubernetes_timing import WORKLOAD_KINDS
-from drkit.audit.settings.timing_model import HealthCheckTiming, IngressRoute, TimingValue
+from drkit.audit.settings.timing_model import HealthCheckTiming, IngressRoute, TimingValue, WorkloadTiming
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.providers.hetzner.project import resource_addresses, target_matches
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.settings.timing_model import WorkloadTiming
-    from drkit.cluster.kube.api import Object
-
 
 _CHECK_DEFAULTS: Final = {"interval": 15.0, "timeout": 10.0, "retries": 3.0}
 """Hetzner's health check defaults, in both the console and the API."""

@@ -11,19 +11,16 @@ import io
 import json
 import re
 import zlib
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pyrage
 
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.common.redaction import register_secret
 from drkit.common.tar import EntryType, TarEntry, TarWriter, read_tar
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from pathlib import Path
-
 
 FORMAT = 1
 CONFIG = "drkit.yaml"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -17,28 +18,21 @@ from drkit.cluster.kube import connect
 from drkit.cluster.nodes import inventory
 from drkit.common import host_keys
 from drkit.common.config import secrets
-from drkit.common.config.loader import edit_config
+from drkit.common.config.loader import KeyPath, edit_config
+from drkit.common.config.model import Config
 from drkit.common.config.sections import ClusterConfig, Secret, SshConfig, VaultConfig, VaultSsh
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s.datastore.detect import inspect_server
 from drkit.sources.k3s.file_archive import read_node_files
-from drkit.vault.borg import open_vaults
+from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import catalog, signing
 from drkit.vault.points.archive_names import sealed_point_ids, slug
 from drkit.vault.points.archive_reader import open_checked
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.signing import load_verifier
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit.common.config.loader import KeyPath
-    from drkit.common.config.model import Config
-    from drkit.vault.borg import BorgVault
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 SIGNING_KEY = "signing_key"
 TOKEN = "k3s-token"  # noqa: S105 - a name

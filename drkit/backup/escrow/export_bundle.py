@@ -14,32 +14,27 @@ import hashlib
 import json
 import re
 import shlex
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from pydantic import TypeAdapter
 
 from drkit import __version__
 from drkit.backup.escrow import bundle
-from drkit.backup.escrow.bundle import KEYS, fingerprint_items
+from drkit.backup.escrow.bundle import KEYS, EscrowedVault, EscrowItem, KeyMaterial, MissingItem, fingerprint_items
 from drkit.backup.escrow.collect_keys import collect_key_material
 from drkit.common import state
 from drkit.common.clock import format_timestamp
 from drkit.common.config import loader
+from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, VerificationFailed
 from drkit.common.html import html_list, html_start, html_table
 from drkit.common.text_format import escape_html, join_truncated
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.backup.escrow.bundle import EscrowedVault, EscrowItem, KeyMaterial, MissingItem
-    from drkit.common.config.model import Config
-
 
 MAX_PRINTED_LINES = 240
 """About four pages. A larger bundle is printed with its essential items only."""

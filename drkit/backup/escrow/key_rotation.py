@@ -10,24 +10,20 @@ public signing key is added to ``trusted_keys`` before the new one is installed,
 from __future__ import annotations
 
 from contextlib import ExitStack
+from pathlib import Path
 from secrets import token_urlsafe
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from drkit.common import state
 from drkit.common.config import loader, secrets
 from drkit.common.config.loader import with_trusted_key
+from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, NoRepository, UsageError, WrongKey
+from drkit.common.progress import Reporter
 from drkit.vault import local_state
 from drkit.vault.borg import BorgVault, repository_from_config
 from drkit.vault.points import signing
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-
 
 _PASSPHRASE_BYTES = 32
 NEXT_SUFFIX, PREVIOUS_SUFFIX = ".next", ".before"

@@ -6,31 +6,25 @@ import os
 import re
 import shlex
 import shutil
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.backup.escrow import bundle, export_bundle
-from drkit.backup.escrow.bundle import CONFIG
+from drkit.backup.escrow.bundle import CONFIG, Bundle
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.cluster.kube.kubeconfig import describe_local_actions
 from drkit.common import state
 from drkit.common.config import loader
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DnsName, Secret
 from drkit.common.errors import ConfigurationError, NoRepository, TargetNotEmpty, VerificationFailed, WrongKey
 from drkit.common.streams import memory_file
-from drkit.vault.borg import open_vaults
+from drkit.vault.borg import BorgVault, open_vaults
 from drkit.vault.points import archive_names, catalog, descriptor
 from drkit.vault.points.signing import Verifier
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.backup.escrow.bundle import Bundle
-    from drkit.common.config.model import Config
-    from drkit.vault.borg import BorgVault
-
 
 _MAX_BUNDLE_BYTES = 32 * 1024 * 1024
 

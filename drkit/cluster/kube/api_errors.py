@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import re
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from drkit.cluster.kube.api import Object, Resource
+from drkit.common.errors import KubeRefused
 from drkit.sources.objects.object_diff import REMOVED, diff_objects
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.common.errors import KubeRefused
-
 
 DENIALS: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY})
 """The statuses with which validation and admission control refuse an object."""

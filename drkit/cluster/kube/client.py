@@ -9,22 +9,27 @@ from __future__ import annotations
 import json
 import os
 import socket
-from contextlib import closing, contextmanager
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 from urllib.parse import unquote, urlencode
 
+from urllib3 import HTTPResponse
 from urllib3.exceptions import HTTPError
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import FIELD_MANAGER, RBAC_DIRECTORY, Discovery, Resource
-from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
-from drkit.cluster.kube.pod_exec import execute
+from drkit.cluster.kube.api import FIELD_MANAGER, RBAC_DIRECTORY, Discovery, Object, Resource
+from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT, ApiAccess
+from drkit.cluster.kube.pod_exec import WebSocketProcess, execute
+from drkit.cluster.kube.ssh_tunnel import SshTransport
 from drkit.cluster.kube.transport import (
     DEFAULT_LIMITS,
     MAX_RESPONSE_BYTES,
+    ApiEndpoint,
     HttpTransport,
     KubeResponse,
+    RequestLimits,
     ResponseTooLarge,
     StreamRefused,
     shutdown_socket,
@@ -33,19 +38,6 @@ from drkit.common.clock import SystemClock
 from drkit.common.disclosure.object_values import public_refusal
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, StatusCause
 from drkit.common.yaml_writer import dump_yaml
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from urllib3 import HTTPResponse
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.cluster.kube.pod_exec import WebSocketProcess
-    from drkit.cluster.kube.ssh_tunnel import SshTransport
-    from drkit.cluster.kube.transport import ApiEndpoint, RequestLimits
-
 
 PAGE_SIZE: Final = 500
 """Objects per page, as in kubectl and client-go."""

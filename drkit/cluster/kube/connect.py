@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.cluster.kube import client, kubeconfig
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.ssh_tunnel import SshTransport
-from drkit.cluster.kube.transport import DEFAULT_LIMITS
+from drkit.cluster.kube.transport import DEFAULT_LIMITS, RequestLimits
 from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.node import Node
+from drkit.common.config.sections import ClusterConfig, Server
 from drkit.common.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.cluster.kube.transport import RequestLimits
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import ClusterConfig, Server
 
 
 def connect_over_ssh(servers: Sequence[Node], limits: RequestLimits = DEFAULT_LIMITS) -> HttpApi:

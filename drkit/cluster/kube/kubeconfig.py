@@ -19,22 +19,17 @@ import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube import fields
 from drkit.common import process
-from drkit.common.clock import parse_timestamp
+from drkit.common.clock import Clock, parse_timestamp
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
 from drkit.common.streams import write_all
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from drkit.common.clock import Clock
-
 
 _MAX_FILE_BYTES = 4 * 1024 * 1024
 _LOOPBACK = ("127.0.0.1", "::1", "localhost")

@@ -12,30 +12,27 @@ import os
 import re
 import secrets
 import shlex
+import socket
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import resources
+from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlencode
 
 from drkit.cluster.kube.api import RBAC_DIRECTORY
 from drkit.cluster.kube.kubeconfig import UNAUTHORIZED_HINT
 from drkit.cluster.kube.shared_socket import SharedSocket
-from drkit.cluster.kube.transport import host_and_port, open_socket, retry_delay
+from drkit.cluster.kube.transport import ApiEndpoint, host_and_port, open_socket, retry_delay
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterator, Sequence
-    from importlib.resources.abc import Traversable
-
     from websockets.sync.client import ClientConnection
-
-    from drkit.cluster.kube.transport import ApiEndpoint
 
 
 _STDIN, _STDOUT, _STDERR, _STATUS, _CLOSE = 0, 1, 2, 3, 255

@@ -7,14 +7,11 @@ import socket
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from drkit.cluster.kube.transport import shutdown_socket
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _Result = TypeVar("_Result")
 _RECHECK_MILLISECONDS = 500

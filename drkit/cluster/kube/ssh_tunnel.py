@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import atexit
 import threading
-from contextlib import ExitStack
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+from urllib3 import HTTPResponse
 
 from drkit.cluster.k3s import KUBECONFIG, api_port
 from drkit.cluster.kube import kubeconfig
-from drkit.cluster.kube.transport import DEFAULT_LIMITS, MAX_RESPONSE_BYTES, HttpTransport
+from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.transport import (
+    DEFAULT_LIMITS,
+    MAX_RESPONSE_BYTES,
+    ApiEndpoint,
+    HttpTransport,
+    KubeResponse,
+    RequestLimits,
+)
 from drkit.cluster.nodes.inventory import is_port_open
+from drkit.cluster.nodes.node import Node
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError, KubeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from urllib3 import HTTPResponse
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.transport import ApiEndpoint, KubeResponse, RequestLimits
-    from drkit.cluster.nodes.node import Node
 
 
 class SshTransport:

@@ -9,32 +9,26 @@ import itertools
 import logging
 import re
 import socket
+import ssl
 import threading
 import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
+from urllib3 import HTTPResponse
 from urllib3.exceptions import HTTPError, NewConnectionError, SSLError
 
 from drkit import __version__
-from drkit.cluster.kube.kubeconfig import CredentialProvider, official_client
+from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.kubeconfig import ApiAccess, CredentialProvider, official_client
 from drkit.common import process
+from drkit.common.clock import Clock
 from drkit.common.errors import KubeUnreachable
 from drkit.common.text_format import join_host_port
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Iterator, Mapping
-
-    from urllib3 import HTTPResponse
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.common.clock import Clock
-
 
 ATTEMPTS: Final = 6
 MAX_RETRY_SECONDS: Final = 30.0

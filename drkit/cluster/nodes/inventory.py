@@ -6,25 +6,19 @@ import json
 import re
 import socket
 import subprocess
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.k3s import API_PORT, node_api_port
-from drkit.cluster.kube.api import list_items
-from drkit.cluster.nodes.node import WatchedNode, WatchedProcess, watcher_command
+from drkit.cluster.kube.api import KubeApi, Object, list_items
+from drkit.cluster.nodes.node import Node, WatchedNode, WatchedProcess, watcher_command
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
+from drkit.common.config.sections import ClusterConfig, Server, SshConfig
 from drkit.common.errors import KubeRefused, KubeUnreachable, NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import ClusterConfig, Server, SshConfig
-
 
 NODES = "/api/v1/nodes"
 _SERVER_ROLES = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")

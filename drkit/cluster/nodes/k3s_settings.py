@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from drkit.cluster import k3s
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.node import Node
-
 
 _TIMEOUT_SECONDS = 60.0
 _MAX_FILE_BYTES = 1024 * 1024

@@ -19,22 +19,15 @@ import subprocess
 import threading
 import time
 from abc import ABC, abstractmethod
-from contextlib import closing, contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from typing import IO, Protocol
 
 from drkit.common import process
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import NodeUnreachable, SourceFailed
 from drkit.common.process import Completed, DeadlineExceeded
 from drkit.common.redaction import mask
-from drkit.common.streams import write_all
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from contextlib import AbstractContextManager
-
-    from drkit.common.errors import NodeUnreachable
-    from drkit.common.streams import ProcessOutput
-
+from drkit.common.streams import ProcessOutput, write_all
 
 MAX_FILE_BYTES = 4 * 1024 * 1024
 """The limit of ``Node.read``, which is meant for configuration files and keys."""

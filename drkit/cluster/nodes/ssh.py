@@ -11,23 +11,22 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.cluster.nodes.node import WatchedNode, WatchedProcess, watcher_command
 from drkit.common import process
+from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
 from drkit.common.streams import widen_pipe, write_all
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from io import FileIO
-
     from paramiko import Channel
 
     from drkit.cluster.nodes.ssh_connection import SshConnection
-    from drkit.common.config.sections import SshConfig
 
 
 CONNECT_SECONDS = 15

@@ -12,10 +12,11 @@ import os
 import socket
 import threading
 import time
+from collections.abc import Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote, urlsplit
 from weakref import WeakSet
 
@@ -27,13 +28,8 @@ from paramiko.pkey import UnknownKeyType
 from paramiko.ssh_exception import IncompatiblePeer
 
 from drkit.common import host_keys, process
+from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Sequence
-
-    from drkit.common.config.sections import SshConfig
-
 
 ALIVE_SECONDS = 10.0
 ALIVE_COUNT = 3

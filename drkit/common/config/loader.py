@@ -6,9 +6,10 @@ Errors name the file, line, column, key and expected value. Edits preserve comme
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping, Sequence
 from io import StringIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap, CommentedSeq
@@ -18,10 +19,6 @@ from drkit.common import safe_yaml, yaml_validation
 from drkit.common.config.model import UNION_TAGS, Config
 from drkit.common.config.shares import share_repositories
 from drkit.common.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
 
 _CONFIG_DOCUMENT = yaml_validation.DocumentType(
     "configuration",

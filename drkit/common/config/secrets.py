@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drkit.common import process
@@ -12,9 +14,6 @@ from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import register_secret
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
-    from pathlib import Path
-
     from drkit.common.config.model import Config
     from drkit.common.config.sections import Secret, VaultConfig
 

@@ -10,14 +10,11 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import state
 from drkit.common.config.loader import load_config
+from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
 
 
 def find_name_owner(name: str, *, besides: Path) -> tuple[Path, Config] | None:

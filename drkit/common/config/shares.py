@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from drkit.common.config.sections import DATABASES, CnpgDatabase, source_matches, source_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Database
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DATABASES, CnpgDatabase, Database, source_matches, source_names
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.disclosure.hidden_values import HIDDEN, show_on_request
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _PUBLIC_FIELD = re.compile(
     r"apiVersion|apiGroups?|group|kind|name|namespace|uid|resourceVersion|image|type|protocol|schedule|version|chart"

@@ -13,25 +13,20 @@ import json
 import time
 from dataclasses import replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlencode
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import Object, get_if_exists
 from drkit.common import process
 from drkit.common.errors import FaultFailed, KubeRefused, PreflightFailed
 from drkit.common.text_format import join_truncated
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.fault import FaultAssessment
+from drkit.drill.faults.fault import FaultAssessment, FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.object_changes import owning_workload
+from drkit.drill.resolved_scenario import Injection
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
-    from drkit.drill.faults.fault import FaultContext
-    from drkit.drill.resolved_scenario import Injection
-
 
 ANNOTATION: Final = "drkit.dev/drill"
 """Holds the name of the injection that cordoned the node."""

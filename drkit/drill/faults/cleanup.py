@@ -5,9 +5,11 @@ The cleanup is idempotent and safe to run while revert timers are armed.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import DrkitError
 from drkit.common.process import tail
 from drkit.drill.faults import revert_timer
@@ -16,18 +18,9 @@ from drkit.drill.faults.network_partitions import TABLE_PREFIX
 from drkit.drill.faults.process_faults import OLD_SUFFIX, RESTORE_BINARY_SCRIPT
 from drkit.drill.faults.resource_faults import FILLER_SUFFIX
 from drkit.drill.faults.slow_network import QDISC_HANDLE
-from drkit.drill.faults.watchdog import RevertNote, finish_revert, list_notes
-from drkit.providers.power_control import apply_revert
+from drkit.drill.faults.watchdog import RevertNote, Watchdog, finish_revert, list_notes
+from drkit.providers.power_control import PowerControl, apply_revert
 from drkit.sources.k3s.restore.stale_objects import NODES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.drill.faults.watchdog import Watchdog
-    from drkit.providers.power_control import PowerControl
-
 
 _CLEANUP_TIMEOUT = 240.0
 # Run the revert scripts first. If a reboot removed them, find the leftovers by name.

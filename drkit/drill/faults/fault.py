@@ -4,26 +4,20 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from pathlib import Path
+from typing import ClassVar, Protocol
 
+from drkit.cluster.kube.api import KubeApi
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import FaultFailed, PreflightFailed
 from drkit.drill.faults import revert_timer, watchdog
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.drill.faults.watchdog import RevertNote, finish_revert
+from drkit.drill.faults.watchdog import RevertNote, Watchdog, finish_revert
 from drkit.drill.record import NOTHING_TO_REVERT
-from drkit.providers.power_control import ProviderRevert, apply_revert
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.drill.faults.watchdog import Watchdog
-    from drkit.drill.resolved_scenario import Injection
-    from drkit.providers.power_control import PowerControl
-
+from drkit.drill.resolved_scenario import Injection
+from drkit.providers.power_control import PowerControl, ProviderRevert, apply_revert
 
 _RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,150}")
 """Characters that are safe in the names of systemd units, files and nftables tables."""

@@ -14,19 +14,14 @@ from __future__ import annotations
 import ipaddress
 import json
 from abc import abstractmethod
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.fault import NodeFault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from drkit.drill.faults.fault import FaultContext
-    from drkit.drill.faults.revert_timer import RevertTimer
-    from drkit.drill.resolved_scenario import Injection
-
+from drkit.drill.faults.fault import FaultContext, NodeFault
+from drkit.drill.faults.revert_timer import RevertTimer
+from drkit.drill.resolved_scenario import Injection
 
 TABLE_PREFIX = "drkit_drill_"
 SSH_PORT = 22

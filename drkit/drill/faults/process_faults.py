@@ -12,21 +12,16 @@ from __future__ import annotations
 import hashlib
 import shlex
 import time
-from typing import TYPE_CHECKING, ClassVar
+from collections.abc import Iterator
+from pathlib import Path
+from typing import ClassVar
 
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
-from drkit.drill.faults.fault import NodeFault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.drill.faults.fault import FaultContext
-    from drkit.drill.resolved_scenario import Injection
-
+from drkit.drill.faults.fault import FaultContext, NodeFault
+from drkit.drill.resolved_scenario import Injection
 
 _STOP = "STOP"
 # The start time guards against PID reuse (proc_pid_stat(5), field 22).

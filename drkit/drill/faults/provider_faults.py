@@ -6,14 +6,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
-from drkit.drill.faults.fault import ProviderFault
+from drkit.drill.faults.fault import FaultContext, ProviderFault
+from drkit.drill.resolved_scenario import Injection
 from drkit.providers.power_control import ProviderRevert
-
-if TYPE_CHECKING:
-    from drkit.drill.faults.fault import FaultContext
-    from drkit.drill.resolved_scenario import Injection
 
 
 class PowerOff(ProviderFault):

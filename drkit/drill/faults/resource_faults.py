@@ -10,16 +10,12 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from drkit.drill.faults import revert_timer
-from drkit.drill.faults.fault import NodeFault
+from drkit.drill.faults.fault import FaultContext, NodeFault
 from drkit.drill.record import NOTHING_TO_REVERT
-
-if TYPE_CHECKING:
-    from drkit.drill.faults.fault import FaultContext
-    from drkit.drill.resolved_scenario import Injection
-
+from drkit.drill.resolved_scenario import Injection
 
 FILLER_SUFFIX = ".fill"
 _DISK_SLACK_BYTES = 4 * 1024 * 1024

@@ -11,20 +11,15 @@ that the script and its timer exist, so a fault can never be injected after its 
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import FaultFailed
-from drkit.common.process import DeadlineExceeded
+from drkit.common.process import Completed, DeadlineExceeded
 from drkit.drill.record import NOTHING_TO_REVERT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.process import Completed
-
 
 RUNTIME_DIR: Final = "/run/drkit-drill"
 """Contains one root-only directory per revert."""

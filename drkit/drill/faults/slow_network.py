@@ -7,21 +7,16 @@ from __future__ import annotations
 
 import ipaddress
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, ClassVar
+from typing import Any, ClassVar, Self
 
+from drkit.cluster.nodes.node import Node
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.fault import NodeFault
 from drkit.drill.faults.network_partitions import NftTable, match_expressions, render_ruleset
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any, Self
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.drill.faults.revert_timer import RevertTimer
-
+from drkit.drill.faults.revert_timer import RevertTimer
 
 _RANDOM_RANGE = 10_000
 

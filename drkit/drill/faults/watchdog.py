@@ -14,25 +14,20 @@ import select
 import subprocess
 import sys
 import time
+from collections.abc import Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
-from typing import TYPE_CHECKING, Protocol
+from pathlib import Path
+from typing import Protocol
 
 from pydantic import TypeAdapter
 
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, FaultFailed, PreflightFailed
 from drkit.common.state import state_dir, write_durably
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.revert_timer import RevertTimer
-from drkit.providers.power_control import ProviderRevert
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-    from pathlib import Path
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.providers.power_control import PowerControl
-
+from drkit.providers.power_control import PowerControl, ProviderRevert
 
 _PROCESS_TIMEOUT = 60.0
 _INHERITED_VARIABLES = ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "XDG_STATE_HOME")

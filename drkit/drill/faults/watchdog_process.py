@@ -12,18 +12,15 @@ import os
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common import redaction
 from drkit.common.errors import DrkitError
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults import watchdog
+from drkit.drill.faults.watchdog import RevertNote
 from drkit.providers.factory import create_power_control
 from drkit.providers.power_control import PowerControlSpec, apply_revert
-
-if TYPE_CHECKING:
-    from drkit.drill.faults.watchdog import RevertNote
-
 
 _POLL_SECONDS = 0.2
 _RETRY_SECONDS = 5.0

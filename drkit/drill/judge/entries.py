@@ -6,8 +6,9 @@ import math
 import operator
 from array import array
 from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from drkit.drill.record import (
     DONE,
@@ -26,10 +27,6 @@ from drkit.drill.record import (
     SkippedRequest,
     SteadyStateCheck,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
 
 E = TypeVar("E", bound=RecordEntry)
 _OUTCOMES = (OK, FAILED, UNKNOWN)

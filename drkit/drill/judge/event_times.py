@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from drkit.common.clock import parse_timestamp
 from drkit.drill.record import (
@@ -22,17 +23,12 @@ from drkit.drill.record import (
     UNCONFIRMED,
     WATCH_ERROR,
     WITHIN,
+    BeginEntry,
+    ClusterEvent,
+    FaultPhase,
 )
-from drkit.drill.resolved_scenario import BACKUP, PATCHES_KEPT, PROMOTED, RESCHEDULED
+from drkit.drill.resolved_scenario import BACKUP, PATCHES_KEPT, PROMOTED, RESCHEDULED, Drill
 from drkit.drill.verdict import FaultTimes, Milestone, PatchSurvival, VerdictFinding, exceeded, invalid, note
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from datetime import datetime
-
-    from drkit.drill.record import BeginEntry, ClusterEvent, FaultPhase
-    from drkit.drill.resolved_scenario import Drill
-
 
 _TIMESTAMP_RESOLUTION_SECONDS = 1.0
 """Kubernetes truncates timestamps to whole seconds."""

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from drkit.common.errors import UsageError
 from drkit.drill import record
-from drkit.drill.judge.entries import group_entries
+from drkit.drill.judge.entries import GroupedEntries, group_entries
 from drkit.drill.judge.event_times import (
+    FaultHistory,
     build_fault_history,
     check_concurrent_backup,
     check_expected_events,
@@ -27,7 +30,7 @@ from drkit.drill.judge.event_times import (
     read_patch_status,
     time_events,
 )
-from drkit.drill.judge.outage_breakdown import collect_causes
+from drkit.drill.judge.outage_breakdown import OutageCauses, collect_causes
 from drkit.drill.judge.outages import (
     OutageCriteria,
     check_window,
@@ -44,7 +47,7 @@ from drkit.drill.judge.validity import (
     without_tunnel_failures,
 )
 from drkit.drill.judge.write_safety import check_has_write_probe, check_ledgers
-from drkit.drill.record import AFTER, BACKUP_ENDED, FORMAT, MAX_LINE_BYTES, BeginEntry, from_line
+from drkit.drill.record import AFTER, BACKUP_ENDED, FORMAT, MAX_LINE_BYTES, BeginEntry, RecordEntry, from_line
 from drkit.drill.resolved_scenario import (
     CONTROL,
     CONTROL_PROBE,
@@ -57,7 +60,9 @@ from drkit.drill.resolved_scenario import (
 )
 from drkit.drill.verdict import (
     INVALID,
+    ProbeSeries,
     Verdict,
+    VerdictFinding,
     combine_findings,
     exceeded,
     format_seconds,
@@ -65,17 +70,6 @@ from drkit.drill.verdict import (
     note,
     stand_in_caveat,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
-
-    from drkit.drill.judge.entries import GroupedEntries
-    from drkit.drill.judge.event_times import FaultHistory
-    from drkit.drill.judge.outage_breakdown import OutageCauses
-    from drkit.drill.record import RecordEntry
-    from drkit.drill.verdict import ProbeSeries, VerdictFinding
-
 
 _BASELINE_PERCENTILE = 0.9
 """The percentile of latencies before the fault that counts as normal. It excludes outliers."""

@@ -17,13 +17,16 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.drill import record
-from drkit.drill.judge.event_times import find_promotions, find_rescheduled_pods, workload_of
-from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE
+from drkit.drill.judge.entries import SentRequest
+from drkit.drill.judge.event_times import FaultHistory, TimedEvent, find_promotions, find_rescheduled_pods, workload_of
+from drkit.drill.resolved_scenario import SQL_READ, SQL_WRITE, Drill, Probe, RequestPath
 from drkit.drill.verdict import (
     BALANCER,
     DETECTION,
@@ -33,18 +36,9 @@ from drkit.drill.verdict import (
     RECONNECTION,
     REPLICATION,
     RESCHEDULING,
+    Outage,
     OutagePart,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from collections.abc import Set as AbstractSet
-
-    from drkit.drill.judge.entries import SentRequest
-    from drkit.drill.judge.event_times import FaultHistory, TimedEvent
-    from drkit.drill.resolved_scenario import Drill, Probe, RequestPath
-    from drkit.drill.verdict import Outage
-
 
 _SQL_KINDS = frozenset({SQL_READ, SQL_WRITE})
 _FAILURE_TAINTS = ("not-ready", "unreachable")

@@ -5,21 +5,15 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from itertools import accumulate
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
+from drkit.drill.judge.entries import SentRequest, UnsentRequest
 from drkit.drill.record import FAILED, UNKNOWN
-from drkit.drill.resolved_scenario import CONTROL, series_name
+from drkit.drill.resolved_scenario import CONTROL, Drill, Probe, series_name
 from drkit.drill.verdict import Outage, ProbeSeries, VerdictFinding, exceeded, format_seconds, note
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.drill.judge.entries import SentRequest, UnsentRequest
-    from drkit.drill.resolved_scenario import Drill, Probe
-
 
 LATE_SECONDS = 0.010
 """How late a request may be sent and still count as on schedule."""

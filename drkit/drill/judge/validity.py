@@ -3,28 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from drkit.common.text_format import first_lines
-from drkit.drill.judge.entries import SentRequest
-from drkit.drill.judge.outages import LATE_SECONDS, percentile
-from drkit.drill.record import BEFORE, DONE
-from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED
-from drkit.drill.verdict import format_count, format_seconds, invalid, note
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.drill.judge.entries import GroupedEntries, UnsentRequest
-    from drkit.drill.judge.event_times import FaultHistory
-    from drkit.drill.judge.outages import ExpectedSeries
-    from drkit.drill.record import SteadyStateCheck
-    from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.verdict import Outage, VerdictFinding
-
+from drkit.drill.judge.entries import GroupedEntries, SentRequest, UnsentRequest
+from drkit.drill.judge.event_times import FaultHistory
+from drkit.drill.judge.outages import LATE_SECONDS, ExpectedSeries, percentile
+from drkit.drill.record import BEFORE, DONE, SteadyStateCheck
+from drkit.drill.resolved_scenario import CONTROL, VIA_AFFECTED, Drill
+from drkit.drill.verdict import Outage, VerdictFinding, format_count, format_seconds, invalid, note
 
 _MAX_LISTED_PROBLEMS = 3
 _CPU_BUDGET_CORES = 0.5

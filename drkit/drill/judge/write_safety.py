@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.text_format import join_truncated
-from drkit.drill.record import FAILED, OK, UNKNOWN
-from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE
-from drkit.drill.verdict import WriteSummary, exceeded, format_count, format_seconds, invalid, lost, note
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
-
-    from drkit.drill.judge.entries import GroupedEntries, WriteAttempt
-    from drkit.drill.record import InstanceRows
-    from drkit.drill.resolved_scenario import Drill
-    from drkit.drill.verdict import VerdictFinding
-
+from drkit.drill.judge.entries import GroupedEntries, WriteAttempt
+from drkit.drill.record import FAILED, OK, UNKNOWN, InstanceRows
+from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, SQL_WRITE, Drill
+from drkit.drill.verdict import (
+    VerdictFinding,
+    WriteSummary,
+    exceeded,
+    format_count,
+    format_seconds,
+    invalid,
+    lost,
+    note,
+)
 
 PRIMARY = "primary"
 _MAX_LISTED_ROWS = 10

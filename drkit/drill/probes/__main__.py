@@ -14,8 +14,9 @@ import os
 import resource
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import DrkitError
 from drkit.common.redaction import mask, register_secret
@@ -28,18 +29,19 @@ from drkit.drill.probes.network_clients import (
     create_kube_api_client,
 )
 from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
-from drkit.drill.probes.probe_client import LocalProberError, TunnelAddresses
-from drkit.drill.probes.prober_config import ControlRequest, DnsRequest, HttpRequest, KubeApiRequest, TcpRequest
+from drkit.drill.probes.probe_client import Address, LocalProberError, ProbeClient, TunnelAddresses
+from drkit.drill.probes.prober_config import (
+    ConfiguredProbe,
+    ControlRequest,
+    DnsRequest,
+    HttpRequest,
+    KubeApiRequest,
+    ProberConfig,
+    TcpRequest,
+)
 from drkit.drill.probes.sql_clients import create_sql_read_client, create_sql_write_client
 from drkit.drill.record import ProberUsage, Recorder
 from drkit.drill.resolved_scenario import SQL_WRITE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.drill.probes.probe_client import Address, ProbeClient
-    from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig
-
 
 MAX_CONFIG_BYTES = 16 * 1024 * 1024
 _START_DELAY_SECONDS = 0.2

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import socket
+import ssl
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlsplit
 
 import dns.exception
@@ -19,22 +20,17 @@ from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.clock import SystemClock
 from drkit.drill.probes.probe_client import (
     EMPTY_REPLY,
+    Address,
     Dialer,
     ProbeReply,
+    ProbeStream,
     RequestFailed,
     StreamConnection,
+    TunnelAddresses,
     create_tls_context,
     sanitize_reason,
 )
-from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, TcpRequest
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Mapping
-
-    from drkit.drill.probes.probe_client import Address, ProbeStream, TunnelAddresses
-    from drkit.drill.probes.prober_config import DnsRequest, KubeApiRequest
-
+from drkit.drill.probes.prober_config import DnsRequest, HttpRequest, KubeApiRequest, ProbeAddress, TcpRequest
 
 _MAX_HEADER_BYTES = 64 * 1024
 _URL_SAFE_CHARACTERS = "%/?:@!$&'()*+,;=~[]"

@@ -19,18 +19,15 @@ import asyncio
 import math
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
-from drkit.drill.probes.probe_client import RequestFailed, failure_reason
-from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult, SkippedRequest
+from drkit.drill.probes.probe_client import ProbeClient, ProbeConnection, ProbeReply, RequestFailed, failure_reason
+from drkit.drill.record import FAILED, OK, UNKNOWN, ProbeResult, RecordEntry, Recorder, SkippedRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from drkit.drill.probes.probe_client import ProbeClient, ProbeConnection, ProbeReply
-    from drkit.drill.record import RecordEntry, Recorder
     from drkit.drill.resolved_scenario import Probe
 
 

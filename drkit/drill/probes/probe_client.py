@@ -7,6 +7,7 @@ import errno
 import itertools
 import socket
 import ssl
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
@@ -14,8 +15,6 @@ from typing import TYPE_CHECKING, Protocol
 from drkit.drill.record import TUNNEL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
     from drkit.drill.probes.prober_config import ProbeAddress
 
 

@@ -11,27 +11,21 @@ from __future__ import annotations
 import os
 import secrets
 import time
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from drkit.cluster import cnpg
+from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.api import KubeClient
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
-from drkit.drill.record import InstanceRows
+from drkit.drill.record import InstanceRows, Recorder
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed, quote_literal
+from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed, quote_literal
 from drkit.sources.postgres.roles import scram_verifier
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import KubeClient
-    from drkit.drill.record import Recorder
-    from drkit.sources.postgres.client.sql_session import ManagedSession
-
 
 ROLE = "drkit_drill"
 """The owner of the probe database. Backups exclude this name."""

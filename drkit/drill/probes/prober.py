@@ -11,25 +11,21 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from types import TracebackType
+from typing import Self
 
 from pydantic import TypeAdapter
 
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import DrkitError, NodeUnreachable, ProberFailed, SourceFailed
 from drkit.common.process import DeadlineExceeded
 from drkit.drill import record
 from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
 from drkit.drill.probes.prober_config import ConfiguredProbe, ProberConfig
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-    from types import TracebackType
-
-    from drkit.cluster.nodes.node import Node
-
 
 _START_TIMEOUT_SECONDS = 30.0
 _TUNNEL_RETRY_SECONDS = 1.0

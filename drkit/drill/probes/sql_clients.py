@@ -6,25 +6,18 @@ import errno
 import os
 import re
 import select
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import psycopg
 from psycopg import waiting
+from psycopg.abc import RV, PQGen
 
-from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, sanitize_reason
+from drkit.drill.probes.probe_client import Dialer, ProbeReply, RequestFailed, TunnelAddresses, sanitize_reason
 from drkit.drill.probes.probe_database import TABLE
-from drkit.drill.probes.prober_config import ProbeAddress
+from drkit.drill.probes.prober_config import ProbeAddress, SqlRequest
 from drkit.sources.postgres.client import connection
 from drkit.sources.postgres.client.sql_session import quote_literal
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from psycopg.abc import RV, PQGen
-
-    from drkit.drill.probes.probe_client import TunnelAddresses
-    from drkit.drill.probes.prober_config import SqlRequest
-
 
 APPLICATION_NAME = "drkit-drill"
 _DEFAULT_PORT = 5432

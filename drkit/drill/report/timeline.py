@@ -6,22 +6,16 @@ than successes, so the chart does not rely on color alone.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit.common.html import TimeAxis
 from drkit.common.text_format import escape_html
 from drkit.drill import record
-from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult
+from drkit.drill.record import NEW_PRIMARY, ClusterEvent, ProbeResult, RecordEntry
 from drkit.drill.report import timeline_rows, verdict_text
 from drkit.drill.report.timeline_rows import CHAR_WIDTH, TimelineRow, render_row, truncate_label
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from drkit.drill.record import RecordEntry
-    from drkit.drill.verdict import FaultTimes, Verdict
-
+from drkit.drill.verdict import FaultTimes, Verdict
 
 FAILURE, RECOVERY, DECISION = "failure", "recovery", "decision"
 _EVENT_LABELS = {

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 from drkit.common.text_format import escape_html
-from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ProbeResult, SkippedRequest
+from drkit.drill.record import FAILED, OK, SKIPPED, UNKNOWN, ProbeResult, RecordEntry, SkippedRequest
 from drkit.drill.report import verdict_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from drkit.drill.record import RecordEntry
-    from drkit.drill.verdict import Outage, ProbeSeries
-
+from drkit.drill.verdict import Outage, ProbeSeries
 
 MAX_LABEL_LENGTH = 32
 _MARGIN = 16.0

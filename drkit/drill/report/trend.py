@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.text_format import format_table, printable
 from drkit.drill.report import verdict_text
-from drkit.drill.verdict import OUTCOMES, outcome_label, stand_in_caveat
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from drkit.drill.verdict import ProbeSeries, Verdict
-
+from drkit.drill.verdict import OUTCOMES, ProbeSeries, Verdict, outcome_label, stand_in_caveat
 
 RECENT_RUNS = 5
 """How many recent valid runs the median and the worst value cover."""

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.html import TimeAxis, html_document, html_figures, html_list, html_table
 from drkit.common.text_format import escape_html, format_duration
-from drkit.drill.record import FAILED, NEW_PRIMARY, OK, SESSION_BUSY, SKIPPED, UNKNOWN, BeginEntry, ClusterEvent
+from drkit.drill.record import (
+    FAILED,
+    NEW_PRIMARY,
+    OK,
+    SESSION_BUSY,
+    SKIPPED,
+    UNKNOWN,
+    BeginEntry,
+    ClusterEvent,
+    RecordEntry,
+)
 from drkit.drill.report import timeline, verdict_text
 from drkit.drill.report.timeline import LEFT, RIGHT, WIDTH, ChartSpan
 from drkit.drill.report.timeline_rows import CHAR_WIDTH, truncate_label
-from drkit.drill.verdict import EXCEEDED, INVALID, LOST, OTHER, PARTS, PASSED
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from drkit.drill.record import RecordEntry
-    from drkit.drill.verdict import ProbeSeries, Verdict
-
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, OTHER, PARTS, PASSED, ProbeSeries, Verdict
 
 _STYLE = Path(__file__).with_name("page.css")
 _LEGEND = {SKIPPED: f"skipped: {SESSION_BUSY}"}

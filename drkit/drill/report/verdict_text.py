@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.text_format import first_lines, format_duration, format_table, printable
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PATCHES_KEPT, series_name
-from drkit.drill.verdict import EXCEEDED, EXIT_CODES, INVALID, LOST, OUTCOMES, PASSED, outcome_label
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.drill.verdict import FaultTimes, Milestone, Outage, ProbeSeries, Verdict, WriteSummary
-
+from drkit.drill.verdict import (
+    EXCEEDED,
+    EXIT_CODES,
+    INVALID,
+    LOST,
+    OUTCOMES,
+    PASSED,
+    FaultTimes,
+    Milestone,
+    Outage,
+    ProbeSeries,
+    Verdict,
+    WriteSummary,
+    outcome_label,
+)
 
 _SUMMARY_REMARKS = 3
 _INVALID_NEXT_STEP = "next: fix the cause and repeat the drill: drkit runbook drill-refused-or-invalid"

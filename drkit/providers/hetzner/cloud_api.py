@@ -10,21 +10,19 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from drkit.common import process, progress
 from drkit.common.errors import ProviderFailed
+from drkit.common.progress import Reporter
 from drkit.providers import naming
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
     import hcloud
     from hcloud.actions import BoundAction
-
-    from drkit.common.progress import Reporter
 
 
 RawResource = dict[str, Any]

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
 from drkit.providers.hetzner import cloud_volumes, dns_records, load_balancer, servers
-from drkit.providers.hetzner.cloud_api import find_by_id, is_created_by, kind_name, labels_of
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_id, is_created_by, kind_name, labels_of
 from drkit.providers.hetzner.shared_resources import created_servers
 from drkit.providers.provider import REMOVED, RETAINED, REVERTED, ResourceResult
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from datetime import datetime
-
     from hcloud.floating_ips import BoundFloatingIP
     from hcloud.load_balancers import BoundLoadBalancer
     from hcloud.primary_ips import BoundPrimaryIP
     from hcloud.servers import BoundServer
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 _DELETION_ORDER = (

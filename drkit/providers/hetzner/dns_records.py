@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, IgnoredErrors
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, NOT_UNIQUE, HetznerApi, IgnoredErrors
 from drkit.providers.provider import REMOVED, RETAINED, REVERTED, DnsChange, DnsRecordSet, ResourceResult
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from hcloud.zones import BoundZone, BoundZoneRRSet, ZoneRecord
     from hcloud.zones.domain import ZoneRRSetType
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
 
 
 def get_record(api: HetznerApi, name: str, kind: str) -> DnsRecordSet | None:

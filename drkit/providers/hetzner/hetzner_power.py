@@ -4,28 +4,25 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
 from drkit.common.errors import ProviderFailed
+from drkit.common.progress import Reporter
 from drkit.providers.hetzner import load_balancer, servers
-from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, kind_name, parsing_responses
+from drkit.providers.hetzner.cloud_api import HetznerApi, ResourceClient, find_by_name, kind_name, parsing_responses
 from drkit.providers.power_control import (
     POWER_TIMEOUT_SECONDS,
     BalancerAttachment,
     PowerControlSpec,
+    ProviderRevert,
     RemoteRevertScript,
 )
+from drkit.providers.provider import TargetHealth
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
     from hcloud.load_balancers import BoundLoadBalancer
     from hcloud.servers import BoundServer
-
-    from drkit.common.progress import Reporter
-    from drkit.providers.hetzner.cloud_api import ResourceClient
-    from drkit.providers.power_control import ProviderRevert
-    from drkit.providers.provider import TargetHealth
 
 
 _Model = TypeVar("_Model")

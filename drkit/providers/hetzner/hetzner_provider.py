@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from drkit.cluster.kube import fields
 from drkit.common.errors import PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.providers import naming
 from drkit.providers.hetzner import (
     cloud_volumes,
@@ -19,36 +22,30 @@ from drkit.providers.hetzner import (
 )
 from drkit.providers.hetzner.cloud_api import (
     HetznerApi,
+    ResourceClient,
     find_by_id,
     find_by_name,
     kind_name,
     labels_of,
     parsing_responses,
 )
-from drkit.providers.hetzner.server_types import ServerChoice, server_choices
+from drkit.providers.hetzner.server_types import ServerCatalog, ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import current_network, ensure_shared_resources, group_name
-from drkit.providers.provider import SSH_PORT
+from drkit.providers.provider import (
+    SSH_PORT,
+    DesiredResources,
+    DnsChange,
+    DnsRecordSet,
+    OldServerStatus,
+    ProviderVolume,
+    ProvisionedLoadBalancer,
+    ProvisionedServer,
+    ResourceResult,
+    TargetHealth,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-
     from hcloud.firewalls import FirewallRule
-
-    from drkit.common.progress import Reporter
-    from drkit.providers.hetzner.cloud_api import ResourceClient
-    from drkit.providers.hetzner.server_types import ServerCatalog
-    from drkit.providers.provider import (
-        DesiredResources,
-        DnsChange,
-        DnsRecordSet,
-        OldServerStatus,
-        ProviderVolume,
-        ProvisionedLoadBalancer,
-        ProvisionedServer,
-        ResourceResult,
-        TargetHealth,
-    )
 
 
 class HetznerProvider:

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
 from drkit.providers.hetzner import project, servers
-from drkit.providers.hetzner.cloud_api import find_by_name, is_created_by, labels_of, require_resource
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of, require_resource
 from drkit.providers.hetzner.shared_resources import created_servers, ensure_resource
-from drkit.providers.provider import ADOPTED, CREATED, ProvisionedLoadBalancer, TargetHealth
+from drkit.providers.provider import (
+    ADOPTED,
+    CREATED,
+    DesiredLoadBalancer,
+    DesiredResources,
+    ProvisionedLoadBalancer,
+    TargetHealth,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
     from hcloud.load_balancers import BoundLoadBalancer, LoadBalancerTarget
     from hcloud.networks import BoundNetwork
     from hcloud.servers import BoundServer
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
-    from drkit.providers.provider import DesiredLoadBalancer, DesiredResources
 
 
 TARGET_EXISTS = "target_already_defined"

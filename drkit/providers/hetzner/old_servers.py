@@ -9,22 +9,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
 from drkit.providers.hetzner import cloud_volumes, load_balancer, servers
-from drkit.providers.hetzner.cloud_api import find_by_name, is_created_by, labels_of
-from drkit.providers.provider import OldServer, OldServerStatus
+from drkit.providers.hetzner.cloud_api import HetznerApi, find_by_name, is_created_by, labels_of
+from drkit.providers.provider import DesiredResources, OldServer, OldServerStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
     from hcloud.primary_ips import BoundPrimaryIP
     from hcloud.servers import BoundServer
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
-    from drkit.providers.provider import DesiredResources
 
 
 def select_old_servers(nodes: Mapping[str, frozenset[str]], ids: Mapping[str, int]) -> tuple[OldServer, ...]:

@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import json
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any
 
 from drkit.cluster.kube import fields
 from drkit.common.errors import ProviderFailed, SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.providers.hetzner.cloud_api import HetznerApi, parsing_responses
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
 
 ProjectResources = dict[str, list[dict[str, Any]]]
 """Raw resources by collection, such as ``servers`` or ``networks``."""

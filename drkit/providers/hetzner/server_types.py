@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from drkit.common.errors import ConfigurationError
-from drkit.providers.hetzner.cloud_api import NOT_FOUND, IgnoredErrors
+from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors
+from drkit.providers.provider import DesiredServer, ServerFallback
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
     from hcloud.images import BoundImage
     from hcloud.load_balancer_types import BoundLoadBalancerType
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
-    from drkit.providers.provider import DesiredServer, ServerFallback
 
 
 _SUCCESSORS = {

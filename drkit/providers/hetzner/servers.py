@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import time
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,14 @@ from drkit.common import process
 from drkit.common.errors import ProviderFailed
 from drkit.providers import first_boot, naming
 from drkit.providers.hetzner import server_types
-from drkit.providers.hetzner.cloud_api import SOLD_OUT, find_by_name, is_created_by, labels_of, require_resource
+from drkit.providers.hetzner.cloud_api import (
+    SOLD_OUT,
+    HetznerApi,
+    find_by_name,
+    is_created_by,
+    labels_of,
+    require_resource,
+)
 from drkit.providers.hetzner.server_types import ServerChoice, server_choices
 from drkit.providers.hetzner.shared_resources import (
     created_servers,
@@ -19,17 +27,12 @@ from drkit.providers.hetzner.shared_resources import (
     ensure_placement_group,
     ensure_ssh_key,
 )
-from drkit.providers.provider import ProvisionedServer
+from drkit.providers.provider import DesiredResources, DesiredServer, ProvisionedServer
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from hcloud.load_balancers import BoundLoadBalancer
     from hcloud.primary_ips import BoundPrimaryIP
     from hcloud.servers import BoundServer
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi
-    from drkit.providers.provider import DesiredResources, DesiredServer
 
 
 _CREATE_ATTEMPTS = 3

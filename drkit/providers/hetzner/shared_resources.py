@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from drkit.common.errors import ProviderFailed
 from drkit.providers import naming
-from drkit.providers.hetzner.cloud_api import find_by_name, is_created_by, kind_name, require_resource
-from drkit.providers.provider import ADOPTED, CREATED, DesiredNetwork, ResourceResult
+from drkit.providers.hetzner.cloud_api import (
+    HetznerApi,
+    HetznerResource,
+    ResourceClient,
+    find_by_name,
+    is_created_by,
+    kind_name,
+    require_resource,
+)
+from drkit.providers.provider import ADOPTED, CREATED, DesiredNetwork, DesiredResources, ResourceResult, SshKey
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
     from hcloud.networks import BoundNetwork, NetworkRoute, NetworkSubnet
     from hcloud.placement_groups import BoundPlacementGroup
     from hcloud.servers import BoundServer
     from hcloud.ssh_keys import BoundSSHKey
-
-    from drkit.providers.hetzner.cloud_api import HetznerApi, HetznerResource, ResourceClient
-    from drkit.providers.provider import DesiredResources, SshKey
 
 
 _Model = TypeVar("_Model")

@@ -8,26 +8,23 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
-from drkit.common.progress import PlainReporter
+from drkit.common.progress import PlainReporter, Reporter
 from drkit.common.text_format import format_size
 from drkit.providers import naming
 from drkit.providers.hetzner import project
 from drkit.providers.hetzner.cloud_api import NOT_FOUND, HetznerApi, IgnoredErrors, parsing_responses
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from hcloud.storage_boxes import BoundStorageBoxSnapshot
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
 
 
 _ENDPOINT = "https://api.hetzner.com/v1"

@@ -5,11 +5,25 @@ Only a step's ``needs`` determine when it runs. The order of the list is for dis
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.restore.fencing import FENCE, FenceTiming, fence_timing, fence_title
-from drkit.restore.plan.rebuild_spec import AGENT, ETCD, HETZNER, HETZNER_DRIVER, MANIFESTS, PARTIAL, SERVER, SSH
+from drkit.restore.plan.rebuild_spec import (
+    AGENT,
+    ETCD,
+    HETZNER,
+    HETZNER_DRIVER,
+    MANIFESTS,
+    PARTIAL,
+    SERVER,
+    SSH,
+    CnpgClusterSpec,
+    DumpSpec,
+    MachineSpec,
+    RebuildSpec,
+)
 from drkit.restore.request import FROM_BACKUP
 from drkit.sources.k3s.datastore.detect import DatastoreType
 from drkit.sources.postgres.restore import database_plan
@@ -28,12 +42,6 @@ from drkit.steps.step_graph import (
     StepDetails,
     VolumeDetails,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from drkit.restore.plan.rebuild_spec import CnpgClusterSpec, DumpSpec, MachineSpec, RebuildSpec
-
 
 NETWORK = "network"
 PROVISION = "server"

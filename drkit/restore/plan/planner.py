@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.providers import factory
@@ -17,10 +20,12 @@ from drkit.sources.postgres.restore import database_plan
 from drkit.steps.step_graph import RestorePlan
 from drkit.vault.points import selection
 from drkit.vault.points.archive_reader import TOPOLOGY, read_topology
-from drkit.vault.points.catalog import open_descriptor
+from drkit.vault.points.catalog import Catalog, open_descriptor
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.missing_archives import missing_point_warnings
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import (
+    ExpectedSources,
     RecoverySet,
     SelectedSource,
     align_with_source,
@@ -30,18 +35,8 @@ from drkit.vault.points.selection import (
     select_newest,
     select_point,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-    from datetime import datetime
-
-    from drkit.common.config.model import Config
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.points.selection import ExpectedSources
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Vault
 
 _ANCHOR_SOURCES = {ETCD: "datastore", MANIFESTS: "manifests"}
 """The source from which each mode rebuilds the cluster."""

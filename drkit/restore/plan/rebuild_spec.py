@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.common.config.sections import Target
 from drkit.common.errors import NoSuchPoint, PreflightFailed, UsageError
+from drkit.providers.provider import ProviderVolume
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING, RestoreRequest
 from drkit.sources.commands.presets import PRESETS
+from drkit.sources.k3s.datastore.detect import DatastoreType
 from drkit.sources.objects.restorable import NODE_STORAGE
 from drkit.sources.volumes.volume_claims import NetworkVolume
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
-
-    from drkit.common.config.sections import Target
-    from drkit.providers.provider import ProviderVolume
-    from drkit.sources.k3s.datastore.detect import DatastoreType
-    from drkit.steps.step_graph import Role
-    from drkit.vault.points.descriptor import SourceEntry
-
+from drkit.steps.step_graph import Role
+from drkit.vault.points.descriptor import SourceEntry
 
 ETCD, MANIFESTS, PARTIAL = "etcd", "manifests", "partial"
 """Restore modes: from the datastore, from manifests with a fresh identity, or into an existing cluster."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit.cluster.kube import fields
-from drkit.common.config.sections import Server
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Server, Target
 from drkit.common.errors import ConfigurationError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.providers import naming
 from drkit.restore import fencing
@@ -17,6 +18,7 @@ from drkit.restore.plan.rebuild_spec import (
     PARTIAL,
     SSH,
     ArchiveSpec,
+    BackupContents,
     CnpgClusterSpec,
     DatabaseSpec,
     DatastoreRestoreSpec,
@@ -29,18 +31,10 @@ from drkit.restore.plan.rebuild_spec import (
     cnpg_cluster_name,
     old_node_names,
 )
+from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.datastore.detect import DatastoreType
 from drkit.sources.k3s.referenced_files import missing_file_warning
 from drkit.sources.postgres.restore import database_plan
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Target
-    from drkit.restore.plan.rebuild_spec import BackupContents
-    from drkit.restore.request import RestoreRequest
-
 
 _CNPG_CLUSTERS = ("postgresql.cnpg.io", "clusters")
 

@@ -6,27 +6,22 @@ values nor their local paths are rendered.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from drkit.common.config.sections import CLUSTER, DATABASES, CnpgDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CLUSTER, DATABASES, CnpgDatabase, Database, SshConfig, VaultSsh
 from drkit.service.cronjobs.cronjob_plan import (
     DATABASE_COMPONENTS,
     DRILLS,
     EVERYTHING,
     PRUNE,
     VAULT_COMPONENTS,
+    CronJobSpec,
     used_vaults,
 )
 from drkit.service.monitor import job_events
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Database, SshConfig, VaultSsh
-    from drkit.service.cronjobs.cronjob_plan import CronJobSpec
-
 
 SECRETS_DIR: Final = "/etc/drkit/secrets"
 CONFIG_DIR: Final = "/etc/drkit/config"

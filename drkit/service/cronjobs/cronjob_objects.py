@@ -6,21 +6,23 @@ each job needs. Field reference: https://kubernetes.io/docs/reference/kubernetes
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from drkit.cluster.kube.api import DRKIT_LABELS
-from drkit.common.config.sections import DsnDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import DsnDatabase, SshConfig
 from drkit.service.cronjobs.cronjob_config import CONFIG_DIR, SECRETS_DIR
-from drkit.service.cronjobs.cronjob_plan import DATABASES, DRILLS, EVERYTHING, PRUNE, VAULT_COMPONENTS, WITHOUT_API
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import SshConfig
-    from drkit.service.cronjobs.cronjob_plan import CronJobSpec
-
+from drkit.service.cronjobs.cronjob_plan import (
+    DATABASES,
+    DRILLS,
+    EVERYTHING,
+    PRUNE,
+    VAULT_COMPONENTS,
+    WITHOUT_API,
+    CronJobSpec,
+)
 
 IMAGE: Final = "drkit"
 """A placeholder that overlays replace."""

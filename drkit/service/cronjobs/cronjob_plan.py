@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cronsim import CronSim
 
 from drkit.common.config import sections
-from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import LOCAL_WATCHDOG, CnpgDatabase, Database
 from drkit.common.config.shares import group_databases
 from drkit.common.config.time_formats import load_time_zone
 from drkit.common.errors import ConfigurationError
 from drkit.service.monitor import job_events
-from drkit.service.schedule.jobs import configured_jobs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from datetime import tzinfo
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Database
-    from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
-
+from drkit.service.schedule.jobs import CronSchedule, ScheduledJob, configured_jobs
 
 COMPONENTS = ("databases", "external-databases", "everything", "prune", "verify", "verify-deep", "drills")
 DATABASES, EXTERNAL, EVERYTHING, PRUNE, VERIFY, VERIFY_DEEP, DRILLS = COMPONENTS

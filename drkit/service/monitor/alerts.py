@@ -5,24 +5,18 @@ An alert is reported when it starts, at the reminder interval while it lasts, an
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from datetime import datetime
+from typing import Literal
 
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.errors import EXIT_CODES
 from drkit.common.redaction import mask
 from drkit.common.text_format import count_shown, format_age, printable
-from drkit.service.monitor.job_events import BACKUP, JobChange
-from drkit.service.monitor.status_assessment import NOTE, VAULTS_BUSY
+from drkit.service.monitor.job_events import BACKUP, JobChange, JobEvent
+from drkit.service.monitor.status_assessment import NOTE, VAULTS_BUSY, StatusAssessment
 from drkit.vault.points.retention import SHRINKAGE_KEY_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.service.monitor.job_events import JobEvent
-    from drkit.service.monitor.status_assessment import StatusAssessment
-
 
 NotificationKind = Literal["failure", "recovery", "missed"]
 _MAX_LINES = 10

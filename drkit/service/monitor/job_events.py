@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from drkit.common.clock import format_timestamp
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from drkit.vault.points.retention import ShrinkageNotice
-
+from drkit.vault.points.retention import ShrinkageNotice
 
 BACKUP, VERIFY, VERIFY_DEEP, PRUNE, HARDEN, REAP, CHECK, DRILLS, REHEARSAL, WAL_LAG = KINDS = (
     "backup",

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
@@ -17,35 +19,29 @@ from pydantic import TypeAdapter, ValidationError
 
 from drkit.cluster.kube import fields
 from drkit.common import process, state
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DeliveryFailed, DrkitError
+from drkit.common.progress import Reporter
 from drkit.common.redaction import mask, register_secret
 from drkit.service.monitor import alerts
 from drkit.service.monitor.alerts import (
     Alert,
     Notification,
     SentAlert,
+    SentAlerts,
     compose_notification,
     record_sent,
     sanitize_line,
     select_changes,
 )
-from drkit.service.monitor.job_events import JobChange
+from drkit.service.monitor.job_events import JobChange, JobEvent
+from drkit.service.monitor.status_assessment import StatusAssessment
 from drkit.vault.points.archive_names import slug
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from pathlib import Path
-
     import apprise
-
-    from drkit.common.clock import Clock
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.service.monitor.alerts import SentAlerts
-    from drkit.service.monitor.job_events import JobEvent
-    from drkit.service.monitor.status_assessment import StatusAssessment
 
 
 PingSignal = Literal["start", "success", "fail"]

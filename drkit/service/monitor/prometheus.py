@@ -6,39 +6,39 @@ in a text file would not advance (https://prometheus.io/docs/practices/instrumen
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.error import URLError
 from urllib.parse import urlsplit
 
-from prometheus_client import CollectorRegistry, exposition, push_to_gateway, start_http_server
+from prometheus_client import CollectorRegistry, Metric, exposition, push_to_gateway, start_http_server
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from drkit import __version__
 from drkit.common import state
 from drkit.common.clock import parse_timestamp
-from drkit.common.config.job_sections import validate_gateway_url
+from drkit.common.config.job_sections import MetricsScope, validate_gateway_url
 from drkit.common.errors import DeliveryFailed, UsageError
 from drkit.common.text_format import printable
-from drkit.drill.verdict import EXIT_CODES, outcome_label
-from drkit.service.monitor.status_assessment import AT_RISK, VERDICTS, WOULD_BE_LOST, verification_age_limit
+from drkit.drill.verdict import EXIT_CODES, Verdict, outcome_label
+from drkit.service.monitor.status_assessment import (
+    AT_RISK,
+    VERDICTS,
+    WOULD_BE_LOST,
+    StatusAssessment,
+    verification_age_limit,
+)
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import FAILED, OK, PARTIAL, RESTORED
+from drkit.vault.points.recoverability import SourceStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from prometheus_client import Metric
-
-    from drkit.common.config.job_sections import MetricsScope
-    from drkit.drill.verdict import Verdict
-    from drkit.service.monitor.status_assessment import StatusAssessment
     from drkit.service.monitor.status_facts import JobFacts, RestoreFacts
-    from drkit.vault.points.recoverability import SourceStatus
 
 
 _JOB_LABELS = ("job_name", "kind")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import KW_ONLY, asdict, dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drkit.common.clock import format_timestamp, parse_timestamp
@@ -26,9 +28,6 @@ from drkit.vault.points.recoverability import (
 from drkit.vault.points.selection import backup_group
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-    from datetime import datetime
-
     from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, PointFacts, StatusFacts
 
 

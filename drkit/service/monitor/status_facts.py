@@ -5,45 +5,42 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from drkit.backup import verify_results
 from drkit.backup.escrow import export_bundle
 from drkit.backup.escrow.bundle import CONFIG
 from drkit.backup.escrow.collect_keys import collect_local_key_material
+from drkit.backup.verify_results import ReadCoverage
 from drkit.cluster.kube import fields
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import state
 from drkit.common.clock import format_timestamp, parse_timestamp
-from drkit.common.config.sections import WAL
+from drkit.common.config.model import Config
+from drkit.common.config.sections import WAL, VaultConfig
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, VaultLocked, VerificationFailed
 from drkit.drill import history
+from drkit.drill.verdict import Verdict
 from drkit.providers.hetzner import storage_box
+from drkit.providers.hetzner.storage_box import StorageBox
+from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
 from drkit.vault.points import archive_names, recoverability, retention
-from drkit.vault.points.catalog import build_catalog, open_descriptor
-from drkit.vault.points.missing_archives import explain_missing_archives, find_missing_archives
-from drkit.vault.points.recoverability import assess_recoverability
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.backup.verify_results import ReadCoverage
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import VaultConfig
-    from drkit.drill.verdict import Verdict
-    from drkit.providers.hetzner.storage_box import StorageBox
-    from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
-    from drkit.vault.points.catalog import Catalog, VaultListings
-    from drkit.vault.points.descriptor import Descriptor, Shrinkage, SourceEntry
-    from drkit.vault.points.missing_archives import ArchiveCheck, RecordedArchives
-    from drkit.vault.points.recoverability import Recoverability
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.catalog import Catalog, VaultListings, build_catalog, open_descriptor
+from drkit.vault.points.descriptor import Descriptor, Shrinkage, SourceEntry
+from drkit.vault.points.missing_archives import (
+    ArchiveCheck,
+    RecordedArchives,
+    explain_missing_archives,
+    find_missing_archives,
+)
+from drkit.vault.points.recoverability import Recoverability, assess_recoverability
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Vault
 
 _MAX_REPORT_BYTES = 16 * 1024 * 1024
 _NO_REPOSITORY = "there is no repository yet"

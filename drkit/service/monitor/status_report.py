@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from drkit.common.clock import format_timestamp, parse_timestamp
 from drkit.common.html import html_document, html_figures, html_table
@@ -18,16 +19,16 @@ from drkit.common.text_format import (
     format_table,
     printable,
 )
-from drkit.drill.verdict import outcome_label
-from drkit.service.monitor.status_assessment import AT_RISK, NOTE, SAFE, WOULD_BE_LOST
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.drill.verdict import Verdict
-    from drkit.service.monitor.status_assessment import LastVerification, StatusAssessment
-    from drkit.vault.points.recoverability import SourceStatus
-
+from drkit.drill.verdict import Verdict, outcome_label
+from drkit.service.monitor.status_assessment import (
+    AT_RISK,
+    NOTE,
+    SAFE,
+    WOULD_BE_LOST,
+    LastVerification,
+    StatusAssessment,
+)
+from drkit.vault.points.recoverability import SourceStatus
 
 NEVER = "never"
 MAX_ROWS = 200

@@ -13,11 +13,12 @@ import os
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import UTC
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from apscheduler.events import EVENT_JOB_ERROR
 from apscheduler.executors.pool import ThreadPoolExecutor
@@ -25,23 +26,14 @@ from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.base import BaseTrigger
 
 from drkit.common import process, shutdown, state
+from drkit.common.config.model import Config
 from drkit.common.config.secrets import ENVIRONMENT_FILE
 from drkit.common.errors import SchedulerLocked
-from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, LogLevel
+from drkit.common.progress import LOG_FORMAT_VARIABLE, JsonLog, Log, LogLevel
 from drkit.service.schedule.job_process import GRACE_SECONDS
 from drkit.service.schedule.job_records import lock_name
-from drkit.service.schedule.job_runner import JobRunner
-from drkit.service.schedule.jobs import next_due_time
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from datetime import datetime
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Log
-    from drkit.service.schedule.job_runner import SchedulerContext
-    from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
-
+from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
+from drkit.service.schedule.jobs import CronSchedule, ScheduledJob, next_due_time
 
 RESYNC_SECONDS = 15.0
 """The longest time until a change of the system clock is noticed."""

@@ -9,33 +9,27 @@ import json
 import os
 import selectors
 import signal
+import subprocess
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.declared_patches import APPLIED, UNCHANGED
 from drkit.common import process, progress, shutdown
+from drkit.common.config.model import Config
 from drkit.common.errors import EXIT_CODES
-from drkit.common.progress import LogLevel
+from drkit.common.progress import Log, LogLevel
 from drkit.common.text_format import printable
 from drkit.drill.verdict import PASSED, outcome_label
 from drkit.service.monitor import job_events
-from drkit.service.monitor.job_events import JobOutcome
+from drkit.service.monitor.job_events import JobEvent, JobOutcome
 from drkit.vault.points.descriptor import OK
 from drkit.vault.points.retention import ShrinkageNotice
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Mapping, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Log
-    from drkit.service.monitor.job_events import JobEvent
-
 
 GRACE_SECONDS = 120.0
 """How long an interrupted command may take to clean up."""

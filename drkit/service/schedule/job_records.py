@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from pydantic import AwareDatetime, BaseModel, ConfigDict, ValidationError
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.time_formats import load_time_zone
-from drkit.common.progress import LogLevel, TextLog
+from drkit.common.progress import Log, LogLevel, TextLog
 from drkit.common.text_format import format_duration, printable
 from drkit.service.monitor.job_events import BACKUP, JobHealth, JobOutcome, health_after
 from drkit.service.monitor.status_facts import JobFacts, SchedulerFacts
 from drkit.service.schedule.jobs import (
     CronSchedule,
     DueRun,
+    ScheduledJob,
     clamp_handled_until,
     configured_jobs,
     due_since,
@@ -26,15 +30,6 @@ from drkit.service.schedule.jobs import (
 )
 from drkit.vault.points import archive_names, recoverability
 from drkit.vault.points.retention import ShrinkageNotice
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Log
-    from drkit.service.schedule.jobs import ScheduledJob
-
 
 TRANSIENT_EXIT_CODES = frozenset({10, 11})
 """An unreachable or locked vault. Other errors mark themselves as transient in the JSON output."""

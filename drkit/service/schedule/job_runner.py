@@ -3,33 +3,29 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common import process, progress, state
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import Clock, format_timestamp
 from drkit.common.errors import SchedulerLocked
-from drkit.common.progress import LogLevel
+from drkit.common.progress import Log, LogLevel
 from drkit.common.text_format import format_duration
-from drkit.service.monitor.job_events import JobChange, JobEvent, JobOutcome, classify_change
+from drkit.service.monitor.job_events import JobChange, JobEvent, JobListener, JobOutcome, classify_change
 from drkit.service.schedule import job_process, job_records
-from drkit.service.schedule.job_process import has_sealed_point, is_transient_failure, reported_shrinkage, summarize_run
-from drkit.service.schedule.job_records import FinishedRun, lock_name
-from drkit.service.schedule.jobs import DueRun
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from datetime import datetime
-
-    from drkit.common.clock import Clock
-    from drkit.common.progress import Log
-    from drkit.service.monitor.job_events import JobListener
-    from drkit.service.schedule.job_process import JobProcessResult
-    from drkit.service.schedule.job_records import JobRecord, JobStore
-    from drkit.service.schedule.jobs import ScheduledJob
-
+from drkit.service.schedule.job_process import (
+    JobProcessResult,
+    has_sealed_point,
+    is_transient_failure,
+    reported_shrinkage,
+    summarize_run,
+)
+from drkit.service.schedule.job_records import FinishedRun, JobRecord, JobStore, lock_name
+from drkit.service.schedule.jobs import DueRun, ScheduledJob
 
 _LOCK_SECONDS = 5.0
 """Longer than a replaced pod takes to terminate."""

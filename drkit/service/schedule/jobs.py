@@ -10,12 +10,15 @@ changes never repeat a run.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from cronsim import CronSim
 
+from drkit.common.config.job_sections import JobConfig
+from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL
 from drkit.common.config.time_formats import load_time_zone
 from drkit.service.monitor.job_events import (
@@ -30,14 +33,6 @@ from drkit.service.monitor.job_events import (
     VERIFY_DEEP,
     WAL_LAG,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.common.config.job_sections import JobConfig
-    from drkit.common.config.model import Config
-
 
 CLUSTER_RESOURCE = "the cluster itself"
 """Used by drills and jobs that change the cluster. The spaces keep it distinct from vault names."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import host_keys, process
 from drkit.common.config.loader import read_config_text
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
 from drkit.setup.checks import hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
@@ -15,12 +16,6 @@ from drkit.setup.checks.runner import CheckResult, CheckRunner, CheckSpec
 from drkit.vault.borg import BORG
 from drkit.vault.points import signing
 from drkit.vault.ssh_multiplexer import SshConnections
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-
 
 _SELF_TEST_SECONDS = 60.0
 

@@ -8,19 +8,24 @@ every account may create and the API server does not store
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster import cnpg
+from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube import connect
-from drkit.cluster.kube.api import RBAC_DIRECTORY, list_if_served
+from drkit.cluster.kube.api import RBAC_DIRECTORY, KubeApi, list_if_served
+from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import RequestLimits
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.inventory import ClusterMember, connect_node
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
-from drkit.common.config.sections import CnpgDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CnpgDatabase, CommandSourceConfig
 from drkit.common.errors import KubeRefused, SourceFailed
 from drkit.common.process import DeadlineExceeded, tail
 from drkit.common.text_format import join_truncated
@@ -31,18 +36,6 @@ from drkit.sources.k3s.datastore import detect
 from drkit.sources.postgres import cnpg_databases
 from drkit.sources.volumes import volume_source as volumes
 from drkit.sources.volumes.volume_claims import ClaimAccess
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.nodes.inventory import ClusterMember
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import CommandSourceConfig
-
 
 _COMMAND_TIMEOUT = 30.0
 _DATABASES_TIMEOUT = cnpg.WAIT_SECONDS + 30.0

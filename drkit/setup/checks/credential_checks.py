@@ -9,29 +9,23 @@ from __future__ import annotations
 import os
 import shlex
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.backup.escrow.key_rotation import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.common import process
 from drkit.common.config import secrets
-from drkit.common.config.sections import Secret
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.errors import PreflightFailed
 from drkit.setup.checks.runner import CheckNote, CheckSpec
 from drkit.setup.checks.vault_checks import run_remote
 from drkit.vault import borg_command
 from drkit.vault.points.signing import public_key_path
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import VaultConfig
-
 
 _KEYGEN_SECONDS = 20.0
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import progress
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import Secret, Target, VaultConfig
 from drkit.common.errors import ConfigurationError, DrkitError, NoRepository, PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.providers import factory
@@ -23,12 +26,7 @@ from drkit.vault.borg import open_vaults
 from drkit.vault.points import archive_reader, catalog, signing
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     import hcloud
-
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Secret, Target, VaultConfig
 
 
 _AVAILABILITY_TIMEOUT = 300.0

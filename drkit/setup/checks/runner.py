@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cli.common import print_debug_traceback, unexpected_error
 from drkit.common import process
 from drkit.common.errors import DrkitError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
 
 OK, WARNING, FAILED, SKIPPED = "ok", "warning", "failed", "skipped"
 DEFAULT_TIMEOUT = 60.0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
+from drkit.common.config.model import Config
 from drkit.common.config.sections import LOCAL_WATCHDOG, DsnDatabase
 from drkit.common.errors import ConfigurationError, PreflightFailed, SourceFailed
 from drkit.drill.faults import revert_timer
@@ -21,14 +23,7 @@ from drkit.setup.discover import probe_url
 from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import container, sandbox_command
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.sources.postgres.wal.wal_streams import WalStream
-
+from drkit.sources.postgres.wal.wal_streams import WalStream
 
 _SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
 

@@ -9,12 +9,13 @@ import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.cluster.nodes.inventory import is_local_address
 from drkit.common import process
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
+from drkit.common.config.sections import VaultConfig
 from drkit.common.errors import NoRepository, VaultUnreachable
 from drkit.setup.checks.runner import CheckNote, CheckSpec
 from drkit.vault import borg_command
@@ -22,11 +23,6 @@ from drkit.vault.borg import BorgVault, repository_from_config, require_creatabl
 from drkit.vault.local_state import missing_repository_error
 from drkit.vault.points import archive_names
 from drkit.vault.ssh_multiplexer import SshConnections
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import VaultConfig
-
 
 MAX_SKEW_SECONDS = 2.0
 """Too small to affect leases or the order of recovery points."""

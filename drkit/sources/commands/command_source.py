@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, list_if_served
+from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.errors import SourceFailed
+from drkit.common.streams import FilteredStream
 from drkit.sources.commands.presets import OPLOG, PRESETS
 from drkit.sources.commands.workload_pod import find_workload_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit.common.config.sections import CommandSourceConfig
-    from drkit.common.streams import FilteredStream
-    from drkit.sources.volumes.volume_claims import Claim
-    from drkit.steps.source import SourceStream
+from drkit.sources.volumes.volume_claims import Claim
+from drkit.steps.source import SourceStream
 
 
 @dataclass(frozen=True)

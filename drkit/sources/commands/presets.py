@@ -11,13 +11,11 @@ from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import VerificationFailed
 from drkit.common.sqlite_sandbox import count_sqlite_rows
-
-if TYPE_CHECKING:
-    from drkit.common.tar import TarInput
+from drkit.common.tar import TarInput
 
 _MONGODB_IMAGES = ("mongo", "mongodb", "mongodb-community-server", "percona-server-mongodb")
 

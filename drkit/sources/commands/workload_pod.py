@@ -6,30 +6,21 @@ import hashlib
 import os
 import re
 import shlex
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Any, Literal
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, PodProcess, list_if_served
 from drkit.cluster.kube.pod_exec import terminate_on_eof
+from drkit.common.config.sections import CommandSourceConfig
 from drkit.common.disclosure.command_output import public_command_output
 from drkit.common.errors import SourceFailed, VerificationFailed
-from drkit.common.streams import PipeReader, TeeReader, background_stream
+from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, background_stream
 from drkit.sources.commands import presets
-from drkit.sources.commands.presets import PRESETS, preset_for_image
+from drkit.sources.commands.presets import PRESETS, Preset, preset_for_image
 from drkit.sources.volumes.volume_claims import pod_claims
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from contextlib import AbstractContextManager
-    from typing import Any
-
-    from drkit.cluster.kube.api import KubeClient, Object, PodProcess
-    from drkit.common.config.sections import CommandSourceConfig
-    from drkit.common.streams import FilteredStream, Write
-    from drkit.sources.commands.presets import Preset
-
 
 _BLOCK = 256 * 1024
 _LOADED = b"\nloaded\n"

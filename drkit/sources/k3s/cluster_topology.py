@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from drkit.cluster.kube.api import list_if_served, list_items
+from drkit.cluster.kube.api import KubeClient, list_if_served, list_items
 from drkit.cluster.nodes import inventory
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.streams import MemoryStream
 from drkit.providers.hetzner import project
 from drkit.sources.volumes.volume_claims import CLAIMS, VOLUMES, find_network_volumes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.cluster.kube.api import KubeClient
-    from drkit.cluster.nodes.node import Node
-    from drkit.steps.source import SourceStream
-
+from drkit.steps.source import SourceStream
 
 FORMAT = 1
 _MAX_WORKERS = 8

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.nodes.node import MAX_FILE_BYTES
 from drkit.common.errors import VerificationFailed
-from drkit.common.tar import EntryType, TarEntry, TarWriter, read_tar
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from drkit.common.tar import EntryReader, TarInput
-
+from drkit.common.tar import EntryReader, EntryType, TarEntry, TarInput, TarWriter, read_tar
 
 _CHUNK_BYTES = 256 * 1024
 

@@ -9,16 +9,12 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
 from drkit.cluster import k3s
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
 
 # Names of settings are compared in lower case and without separators: resolv-conf, resolvConf and K3S_RESOLV_CONF.
 _FILE = re.compile(

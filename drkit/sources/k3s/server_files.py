@@ -3,26 +3,20 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster import k3s
-from drkit.cluster.nodes.node import MAX_FILE_BYTES
+from drkit.cluster.nodes.node import MAX_FILE_BYTES, Node
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable, SourceFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.common.streams import filter_output
+from drkit.common.streams import PipeReader, Write, filter_output
 from drkit.common.tar import TarEntry
 from drkit.sources.k3s import file_archive, referenced_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.streams import PipeReader, Write
-    from drkit.steps.source import SourceStream
-
+from drkit.steps.source import SourceStream
 
 _UNITS = (k3s.SERVER_UNIT, k3s.AGENT_UNIT)
 _TIMEOUT_SECONDS = 60.0

@@ -7,18 +7,15 @@ backend rejects every request.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, Resource
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit.cluster.kube.api import Object, Resource
-
-    TypedObject = tuple[Resource, Object]
+TypedObject = tuple[Resource, Object]
 
 
 class ApplyPhase(IntEnum):

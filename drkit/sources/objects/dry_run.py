@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from drkit.cluster.kube.api import KubeApi, Object, Resource
 from drkit.cluster.kube.api_errors import is_apply_limitation
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects.restorable import strip_generated_fields, without_cluster_ip
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-
 
 THREADS: Final = 4
 _BATCH_SIZE: Final = 64

@@ -12,12 +12,14 @@ import os
 import re
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
 from drkit.common import process
 from drkit.common.errors import DrkitError, KubeExpired, KubeRefused, KubeUnreachable, SourceFailed
 from drkit.common.streams import widen_pipe, write_all
@@ -25,13 +27,6 @@ from drkit.common.tar import TarEntry, TarWriter
 from drkit.common.yaml_writer import dump_yaml
 from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
 from drkit.sources.objects.spool import Spool, SpooledItem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from concurrent.futures import Future
-
-    from drkit.cluster.kube.api import Discovery, KubeApi, Object, Resource
-
 
 FORMAT: Final = 1
 THREADS: Final = 4

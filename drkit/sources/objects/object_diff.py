@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.common.disclosure.hidden_values import HIDDEN, show_on_request
 from drkit.common.disclosure.object_values import is_public_value
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
 
 ADDED, REMOVED, CHANGED = "added", "removed", "changed"
 MAX_VALUE_LENGTH: Final = 80

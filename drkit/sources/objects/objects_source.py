@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from drkit.cluster.kube.api import KubeApi
 from drkit.sources.objects.export import ManifestExport
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.steps.source import SourceStream
+from drkit.steps.source import SourceStream
 
 
 @dataclass(frozen=True)

@@ -5,24 +5,19 @@ A kind may stay unreadable for weeks, and that must not make the other objects a
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common import process
 from drkit.common.errors import DrkitError
 from drkit.sources.objects import read_export
-from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.point import Point
 from drkit.vault.points.selection import SelectedSource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.vault.points.archive_reader import ChecksumReader
-    from drkit.vault.points.point import Point
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 _Item = TypeVar("_Item")
 

@@ -10,26 +10,20 @@ import hashlib
 import json
 import os
 import shutil
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
-from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common import state
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
-from drkit.common.tar import EntryType, read_tar
+from drkit.common.source_details import SourceDetails
+from drkit.common.tar import EntryReader, EntryType, read_tar
 from drkit.sources.objects import export
 from drkit.sources.objects.export import FORMAT
 from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.common.source_details import SourceDetails
-    from drkit.common.tar import EntryReader
-
 
 MAX_OBJECT_BYTES: Final = 64 * 1024 * 1024
 """The API server accepts 1.5 MB, which can grow several times when escaped as YAML."""

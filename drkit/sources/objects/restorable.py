@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster import k3s
 from drkit.cluster.kube import fields
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.api import Object, Resource
 
 
 class SkipRule(StrEnum):

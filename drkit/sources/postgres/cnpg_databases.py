@@ -3,33 +3,25 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.cnpg import PostgresCluster, PostgresInstance, Role
+from drkit.cluster.kube.api import KubeClient
 from drkit.common import process
+from drkit.common.config.model import Config
 from drkit.common.config.sections import DATABASES, CnpgDatabase
 from drkit.common.errors import KubeRefused, SourceFailed, SourceInterrupted
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import roles, system_catalog
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed, indicates_server_loss
-from drkit.sources.postgres.dsn_databases import open_dump
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-
-    from drkit.cluster.cnpg import PostgresInstance, Role
-    from drkit.cluster.kube.api import KubeClient
-    from drkit.common.config.model import Config
-    from drkit.sources.postgres.client.sql_session import ManagedSession
-    from drkit.sources.postgres.dsn_databases import DumpStream
-    from drkit.steps.source import Source, SourceStream
-
+from drkit.sources.postgres.client.sql_session import ManagedSession, StatementFailed, indicates_server_loss
+from drkit.sources.postgres.dsn_databases import DumpStream, open_dump
+from drkit.steps.source import Source, SourceStream
 
 _MAINTENANCE_DATABASE = "postgres"
 _MAX_WORKERS = 4

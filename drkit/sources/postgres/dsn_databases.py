@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import KW_ONLY, asdict, dataclass, field
+from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.process import tail
 from drkit.common.streams import MemoryStream
 from drkit.sources.postgres import dump, roles, system_catalog
-from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.client.connection import Dsn
+from drkit.sources.postgres.client.database_access import DumpSource, NetworkDatabase
 from drkit.sources.postgres.client.sql_session import indicates_server_loss
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.sources.postgres.client.database_access import DumpSource
-    from drkit.steps.source import SourceStream
+from drkit.steps.source import SourceStream
 
 
 @contextmanager

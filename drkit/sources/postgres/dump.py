@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import re
 import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_messages
@@ -20,7 +22,7 @@ from drkit.common.errors import SourceFailed, SourceInterrupted
 from drkit.common.streams import background_stream, widen_pipe
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import dump_format, extensions, fingerprints, system_catalog
-from drkit.sources.postgres.client.database_access import LocalDumpProcess
+from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource, LocalDumpProcess
 from drkit.sources.postgres.client.programs import major_version
 from drkit.sources.postgres.client.sql_session import (
     DEADLOCK,
@@ -28,23 +30,15 @@ from drkit.sources.postgres.client.sql_session import (
     SERIALIZATION_FAILURE,
     UNDEFINED_SCHEMA,
     UNDEFINED_TABLE,
+    ManagedSession,
+    RowTotals,
+    SqlSession,
     StatementFailed,
 )
-from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, UnsupportedDump
+from drkit.sources.postgres.dump_format import DumpReader, InvalidDump, Toc, UnsupportedDump
 from drkit.sources.postgres.fingerprints import fingerprint_generated_columns, fingerprint_views
-from drkit.sources.postgres.load.schema_privileges import read_schemas
-from drkit.sources.postgres.source_settings import read_source_settings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.database_access import DumpProcess, DumpSource
-    from drkit.sources.postgres.client.sql_session import ManagedSession, RowTotals, SqlSession
-    from drkit.sources.postgres.dump_format import Toc
-    from drkit.sources.postgres.load.schema_privileges import Schemas
-    from drkit.sources.postgres.source_settings import SourceSettings
-
+from drkit.sources.postgres.load.schema_privileges import Schemas, read_schemas
+from drkit.sources.postgres.source_settings import SourceSettings, read_source_settings
 
 _BLOCK = 256 * 1024
 _GATHER_BYTES, _GATHER_SECONDS = 60_000, 0.003

@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.sql_session import RowTotals
-
+from drkit.sources.postgres.client.sql_session import RowTotals
 
 PRE_DATA, DATA, POST_DATA = 2, 3, 4
 TABLE_DATA = "TABLE DATA"

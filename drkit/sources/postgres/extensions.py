@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
-from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal, split_identifiers
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
+from drkit.common.source_details import SourceDetails
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, split_identifiers
 
 # A default, a check or an index can be left out. A column type, a parent table or a generated column cannot.
 _NEEDED_FOR_ROWS = """

@@ -7,26 +7,21 @@ and a failover. Restores leave it out.
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
 
 from drkit.cluster import cnpg
 from drkit.common import process, shutdown
 from drkit.common.errors import BackupFailed, DrkitError, SourceFailed
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
-from drkit.sources.postgres.client.sql_session import StatementFailed, quote_identifier
+from drkit.sources.postgres.client.sql_session import SqlSession, StatementFailed, quote_identifier
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.postgres.dsn_databases import DatabaseSource
 from drkit.sources.postgres.system_catalog import FINAL_SETTINGS, READ_ONLY
+from drkit.steps.source import Source
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.steps.source import Source
-
-    _Database = DatabaseSource | CnpgDatabaseSource
+_Database = DatabaseSource | CnpgDatabaseSource
 
 
 _ADDED, _REPLACED = (setting.partition("=")[2] for setting in FINAL_SETTINGS)

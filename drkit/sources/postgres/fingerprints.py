@@ -13,11 +13,15 @@ temporary SECURITY DEFINER function of that owner, in which PostgreSQL forbids c
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import system_catalog
 from drkit.sources.postgres.client.sql_session import (
+    ManagedSession,
     RowTotals,
+    SqlSession,
     StatementFailed,
     TableScan,
     order_by_name,
@@ -25,15 +29,7 @@ from drkit.sources.postgres.client.sql_session import (
     quote_literal,
 )
 from drkit.sources.postgres.source_settings import set_statement
-from drkit.sources.postgres.system_catalog import HAS_PLANNED_CODE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession
-    from drkit.sources.postgres.system_catalog import CatalogTable
-
+from drkit.sources.postgres.system_catalog import HAS_PLANNED_CODE, CatalogTable
 
 Fingerprint = dict[str, Any]
 """Keys: ``tables`` (name: ``rows``, ``checksum`` if any, and lists from ``CatalogTable``), ``sequences`` (name:

@@ -9,22 +9,16 @@ import base64
 import hashlib
 import hmac
 import re
+from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import libpq_environment
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from collections.abc import Set as AbstractSet
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.connection import Dsn
-
+from drkit.sources.postgres.client.connection import Dsn, libpq_environment
 
 _TIMEOUT_SECONDS = 120.0
 # pg_dumpall quotes every name but the plainest (PostgreSQL, fmtId).

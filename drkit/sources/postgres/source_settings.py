@@ -6,17 +6,11 @@ settings that its owner had in the source database.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
-from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal
+from drkit.common.source_details import SourceDetails
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal
 from drkit.sources.postgres.system_catalog import parse_list_setting
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 SourceSettings = dict[str, dict[str, str]]
 """The database's settings under the key ``""``, and under each role's name those that the role overrides."""

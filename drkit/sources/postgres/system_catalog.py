@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from drkit.common.disclosure.descriptor_details import public_details
-from drkit.sources.postgres.client.sql_session import StatementFailed, quote_identifier, quote_literal
+from drkit.sources.postgres.client.sql_session import SqlSession, StatementFailed, quote_identifier, quote_literal
 from drkit.sources.postgres.extensions import installed_versions
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 HAS_PLANNED_CODE = """(
     exists (select from pg_index where indrelid = c.oid and (indexprs is not null or indpred is not null))

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.sources.postgres.client.sql_session import RowTotals, order_by_name, split_identifiers
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 
 _COPY = re.compile(rb'^COPY ((?:"[^"]*"|[^" ])+) +(?:\((.*)\) )?FROM stdin;$', re.DOTALL)
 _END = b"\\.\n"

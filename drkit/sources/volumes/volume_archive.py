@@ -11,22 +11,17 @@ import json
 import shlex
 import stat
 import tarfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from io import BufferedReader
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import IO, Any, TypeVar, cast
 
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import VerificationFailed
 from drkit.common.streams import PipeReader
+from drkit.common.tar import TarInput
 from drkit.common.text_format import first_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-    from io import BufferedReader
-    from typing import IO
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.tar import TarInput
-
 
 _CHUNK_BYTES = 256 * 1024
 _ATTRIBUTES = ("SCHILY.xattr.", "SCHILY.acl.", "RHT.security.")

@@ -11,26 +11,20 @@ import logging
 import re
 import secrets
 import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, list_if_served
+from drkit.cluster.kube.api import DRKIT_LABELS, RBAC_DIRECTORY, KubeApi, Object, list_if_served
 from drkit.cluster.nodes import inventory
-from drkit.cluster.nodes.node import MAX_RUN_SECONDS
+from drkit.cluster.nodes.node import MAX_RUN_SECONDS, Node
 from drkit.common import process
+from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import KubeRefused, NodeUnreachable, SourceFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import VolumeSelector
-
 
 CLAIMS, VOLUMES = "/api/v1/persistentvolumeclaims", "/api/v1/persistentvolumes"
 HOSTNAME_LABEL = "kubernetes.io/hostname"

@@ -6,25 +6,20 @@ An SQLite database and its logs count as one file. A log from another time would
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
 from drkit.common.text_format import join_truncated
 from drkit.restore.request import FROM_BACKUP, KEEP_EXISTING
 from drkit.sources.volumes import volume_archive
-from drkit.sources.volumes.volume_archive import printable_name
+from drkit.sources.volumes.volume_archive import VolumeFile, printable_name
+from drkit.sources.volumes.volume_claims import VolumeDirectory
 from drkit.vault.points.archive_reader import ArchiveSubset, is_within, list_volume_files, select_volume_files
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.sources.volumes.volume_archive import VolumeFile
-    from drkit.sources.volumes.volume_claims import VolumeDirectory
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
-    Files = Mapping[str, VolumeFile]
+Files = Mapping[str, VolumeFile]
 
 
 _MAX_LISTED_FILES = 5

@@ -2,33 +2,25 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import list_items
+from drkit.cluster.kube.api import KubeApi, list_items
+from drkit.cluster.nodes.node import Node
+from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.common.streams import TeeReader, filter_output
+from drkit.common.streams import FilteredStream, PipeReader, TeeReader, Write, filter_output
 from drkit.common.text_format import join_truncated
 from drkit.sources.commands.command_source import CommandSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.postgres.cnpg_databases import CnpgDatabaseSource, FailedSource
 from drkit.sources.volumes import volume_archive, volume_claims
-from drkit.sources.volumes.volume_claims import ClaimAccess, VolumeDirectory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-    from contextlib import AbstractContextManager
-
-    from drkit.cluster.kube.api import KubeApi
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import VolumeSelector
-    from drkit.common.streams import FilteredStream, PipeReader, Write
-    from drkit.sources.volumes.volume_claims import Claim, UncoveredVolume
-    from drkit.steps.source import Source, SourceStream
-
+from drkit.sources.volumes.volume_claims import Claim, ClaimAccess, UncoveredVolume, VolumeDirectory
+from drkit.steps.source import Source, SourceStream
 
 KIND = "volumes"
 _TIMEOUT_SECONDS = 300.0

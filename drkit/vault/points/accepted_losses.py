@@ -7,24 +7,18 @@ other machines need them to tell an accepted loss from an attack.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
 from drkit.common.streams import MemoryStream
 from drkit.vault.points import archive_names
-from drkit.vault.points.signing import decode_record, encode_record
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.signing import Signer, Verifier
-    from drkit.vault.vault import Vault, VaultListing
-
+from drkit.vault.points.point import Point
+from drkit.vault.points.signing import Signer, Verifier, decode_record, encode_record
+from drkit.vault.vault import Vault, VaultListing
 
 ROLLBACK_PREFIX = "rollback-"
 

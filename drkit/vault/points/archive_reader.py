@@ -8,26 +8,21 @@ from __future__ import annotations
 import hashlib
 import json
 import posixpath
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from drkit.common import process
 from drkit.common.errors import NoSuchPoint, UsageError, VaultLocked, VaultUnreachable, VerificationFailed, WrongKey
+from drkit.common.progress import Task
 from drkit.common.state import workspace
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
 from drkit.sources.postgres.load.pg_restore import StoredDump
 from drkit.sources.volumes import volume_archive
-from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.common.progress import Task
-    from drkit.sources.volumes.volume_archive import VolumeFile
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault, VaultReader
-
+from drkit.sources.volumes.volume_archive import VolumeFile
+from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES, SourceEntry
+from drkit.vault.vault import Vault, VaultReader
 
 _BLOCK_BYTES = 256 * 1024
 """Small enough that the allocator reuses the memory: with 1 MiB each block costs a page fault for every page."""

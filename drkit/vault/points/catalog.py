@@ -5,28 +5,28 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from drkit.common import process, state
 from drkit.common.config.sections import CLUSTER
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed, WrongKey
 from drkit.vault.points import accepted_losses, archive_names, descriptor_cache
-from drkit.vault.points.descriptor import MAX_DESCRIPTOR_BYTES, decode_descriptor, decode_summary, decode_verification
+from drkit.vault.points.descriptor import (
+    MAX_DESCRIPTOR_BYTES,
+    Descriptor,
+    Verification,
+    decode_descriptor,
+    decode_summary,
+    decode_verification,
+)
 from drkit.vault.points.point import Point, fallback_message
 from drkit.vault.points.selection import backup_group
-from drkit.vault.vault import VaultListing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-    from collections.abc import Set as AbstractSet
-
-    from drkit.vault.points.descriptor import Descriptor, Verification
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Archive, Vault
-
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Archive, Vault, VaultListing
 
 _BLOCK = 1024 * 1024
 

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from cryptography.fernet import Fernet, InvalidToken
 
 from drkit.common import state
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.vault.vault import Vault
+from drkit.vault.vault import Vault
 
 
 def write(vault: Vault, archive_id: str, text: bytes) -> None:

@@ -5,23 +5,19 @@ Tables, rows, versions and sizes come from the descriptors. Comparing cluster ob
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.sources.objects import object_diff, read_export
+from drkit.sources.objects.apply_order import TypedObject
 from drkit.vault.points import archive_reader
 from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.point import SourceCopies
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Mapping
-
-    from drkit.sources.objects.apply_order import TypedObject
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 IDENTIFYING_FIELDS = ("name", "key", "type", "id")
 """List entries are matched by the first of these fields that is present and unique in all entries."""

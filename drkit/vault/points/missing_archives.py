@@ -12,27 +12,20 @@ Unless stated otherwise, ``cluster`` is the cluster's slug.
 from __future__ import annotations
 
 import json
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import TYPE_CHECKING
+from datetime import datetime
+from pathlib import Path
 
 from drkit.common import state
+from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.vault.points import accepted_losses, archive_names, retention
 from drkit.vault.points.catalog import Catalog, build_catalog
-from drkit.vault.points.selection import is_selected
-from drkit.vault.vault import Archive, VaultListing
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.common.config.sections import RetentionPolicy
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.selection import SelectedSource
-    from drkit.vault.points.signing import Verifier
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.point import Point
+from drkit.vault.points.selection import SelectedSource, is_selected
+from drkit.vault.points.signing import Verifier
+from drkit.vault.vault import Archive, Vault, VaultListing
 
 MISSING = "is missing"
 REPLACED = "was replaced"

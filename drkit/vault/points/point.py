@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from datetime import datetime
+from typing import TypeVar
 
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.errors import DrkitError
-from drkit.vault.points.descriptor import CHECKSUMS, RESTORED, SourceEntry, Verification
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from datetime import datetime
-
-    from drkit.vault.points.descriptor import Descriptor, Shrinkage, Summary
-
+from drkit.vault.points.descriptor import CHECKSUMS, RESTORED, Descriptor, Shrinkage, SourceEntry, Summary, Verification
 
 _Result = TypeVar("_Result")
 

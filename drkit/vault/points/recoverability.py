@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cronsim import CronSim, CronSimError
 
 from drkit.common.clock import parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.sections import SOURCE_GROUPS, source_matches, source_names
 from drkit.vault.points import selection
-from drkit.vault.points.descriptor import RESTORED
-from drkit.vault.points.selection import backup_group
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.points.point import Point
-    from drkit.vault.points.selection import ExpectedSources
-
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import RESTORED, Descriptor, SourceEntry
+from drkit.vault.points.point import Point
+from drkit.vault.points.selection import ExpectedSources, backup_group
 
 _CLOCK_TOLERANCE = timedelta(days=1)
 """Real time catches up with a smaller clock error before it matters."""

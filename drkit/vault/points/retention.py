@@ -8,25 +8,17 @@ points accept``.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from itertools import groupby
-from typing import TYPE_CHECKING
 
-from drkit.common.config.sections import SOURCE_GROUPS
+from drkit.common.config.sections import SOURCE_GROUPS, RetentionPolicy
 from drkit.common.text_format import join_truncated, printable
-from drkit.vault.points.descriptor import Shrinkage
+from drkit.vault.points.descriptor import Shrinkage, SourceEntry
+from drkit.vault.points.point import Point
 from drkit.vault.points.selection import REMOVABLE_KINDS, backup_group
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.common.config.sections import RetentionPolicy
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import Point
-
 
 _KEEP_REMOVED_SOURCES = timedelta(days=180)
 _MAX_PARTIAL_EXPORTS = 5

@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from drkit.common.clock import format_timestamp, parse_timestamp
+from drkit.common.config.model import Config
 from drkit.common.config.sections import CLUSTER, DATABASES, CnpgDatabase, DsnDatabase
 from drkit.common.errors import NoSuchPoint, PreflightFailed
-from drkit.vault.points.descriptor import OK
+from drkit.vault.points.descriptor import OK, SourceEntry
+from drkit.vault.points.point import Point
 from drkit.vault.vault import unconfigured_vault_error
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-    from datetime import datetime
-
-    from drkit.common.config.model import Config
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.point import Point
-
 
 KIND_ALIASES = {"databases": ("database", "globals"), "database": ("database", "globals")}
 """The names that ``--only`` accepts in addition to source kinds."""

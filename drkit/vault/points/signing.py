@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from pathlib import Path
+from typing import Any, Literal
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
@@ -17,14 +19,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from drkit.common import state
 from drkit.common.config import secrets
+from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-
 
 _PREFIX = "ed25519:"
 _DELEGATION = "Delegation: "

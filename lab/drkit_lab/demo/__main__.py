@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import DrkitError
 from drkit_lab.demo import cluster, drill, lab, processes, shop
@@ -14,10 +14,7 @@ from drkit_lab.demo.local_site import Leftovers, new_directory, temporary_site
 from drkit_lab.demo.runner import Step, StepFailed
 from drkit_lab.demo.terminal import Terminal
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    DemoFunction = Callable[[Leftovers, Terminal, list[Step]], None]
+DemoFunction = Callable[[Leftovers, Terminal, list[Step]], None]
 
 _INTERRUPTED = 130
 

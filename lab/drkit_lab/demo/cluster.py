@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit_lab.demo.lab import Lab
 from drkit_lab.demo.runner import Demo, StepFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
 
 _VERIFICATION_FAILED = 13
 _FLIP_BYTE_SCRIPT = """

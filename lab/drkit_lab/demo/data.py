@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from psycopg import sql
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit_lab.postgres import LabPostgres
-
+from drkit_lab.postgres import LabPostgres
 
 SHOP = "shop"
 STAGING = "shop_staging"

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit_lab.demo import cluster
+from drkit_lab.demo.cluster import ClusterDemo
 from drkit_lab.demo.runner import StepFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from drkit_lab.demo.cluster import ClusterDemo
-
 
 _EXCEEDED = 20
 _SCENARIO = "primary-pod-killed"

@@ -8,23 +8,18 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit_lab import docker_engine
 from drkit_lab.demo import processes
-from drkit_lab.demo.local_site import environment, run_drkit
+from drkit_lab.demo.local_site import Leftovers, environment, run_drkit
 from drkit_lab.demo.runner import StepFailed
+from drkit_lab.demo.terminal import Terminal
 from drkit_lab.docker_engine import LABEL
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
-
-    from drkit_lab.demo.local_site import Leftovers
-    from drkit_lab.demo.terminal import Terminal
-
 
 _LAB_SETTINGS = re.compile(r"DRKIT_LAB_\w+|SSL_CERT_\w+|GOPROXY|\w+_(proxy|PROXY)")
 """The variables that choose what a lab runs and how it is downloaded."""

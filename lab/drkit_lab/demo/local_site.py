@@ -7,22 +7,16 @@ import secrets
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.demo import data, processes
-from drkit_lab.storage_box_server import run_borg_server
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from drkit_lab.postgres import LabPostgres
-    from drkit_lab.storage_box_server import BorgServer
-
+from drkit_lab.postgres import LabPostgres
+from drkit_lab.storage_box_server import BorgServer, run_borg_server
 
 _STOP_TIMEOUT_SECONDS = 60.0
 """How long an interrupted drkit may take to clean up."""

@@ -8,11 +8,7 @@ import signal
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from types import FrameType
-
+from types import FrameType
 
 _PR_SET_CHILD_SUBREAPER = 36
 """Linux, ``prctl(2)``: descendants that lose their parent become our children instead of the init process's."""

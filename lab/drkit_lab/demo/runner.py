@@ -5,16 +5,13 @@ from __future__ import annotations
 import shlex
 import shutil
 import time
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from drkit_lab.demo.terminal import Terminal
-
+from drkit_lab.demo.terminal import Terminal
 
 REPORT_DIRECTORY = Path(__file__).resolve().parents[3] / "build"
 """HTML reports stay here after the cleanup. Git ignores the directory."""

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import psycopg
 
 from drkit_lab.demo import compare, data
+from drkit_lab.demo.compare import DatabaseSnapshot
+from drkit_lab.demo.data import Shop
 from drkit_lab.demo.local_site import LocalSite
 from drkit_lab.demo.runner import Demo, StepFailed
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit_lab.demo.compare import DatabaseSnapshot
-    from drkit_lab.demo.data import Shop
-
 
 _TARGET_ALIVE = 14
 _VERIFICATION_FAILED = 13

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
+from collections.abc import Sequence
 
 _STYLES = {"bold": "1", "red": "1;31"}
 """Faint text, green, cyan and yellow are hard to read on a light background, and blue is on a dark one."""

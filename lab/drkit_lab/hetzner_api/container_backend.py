@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from docker import DockerClient
 from docker.errors import DockerException, NotFound
+from docker.models.containers import Container
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.common.errors import DrkitError
+from drkit.common.progress import Reporter
 from drkit_lab import containers, routing_config, running_lab
 from drkit_lab.containers import RUNNING
 from drkit_lab.docker_engine import LABEL
 from drkit_lab.generated_files import IMAGE, LOCATION, NODE_KEY, SERVER_TYPE, ContainerFile, LabFiles
 from drkit_lab.hetzner_api import server_handlers
-from drkit_lab.hetzner_api.http_server import serve_api
-from drkit_lab.hetzner_api.project_state import ReservedAddresses
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.resource_handlers import (
     add_zone,
     create_balancer,
@@ -29,22 +33,8 @@ from drkit_lab.hetzner_api.resource_handlers import (
 )
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
-from drkit_lab.routing_config import LabDnsState
-from drkit_lab.topology import ContainerRole, docker_name, extra_container
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.hetzner_api.project_state import BackendServerSpec, SimulatedProject
-    from drkit_lab.routing_config import HaproxyService
-    from drkit_lab.topology import LabTopology
-
+from drkit_lab.routing_config import HaproxyService, LabDnsState
+from drkit_lab.topology import ContainerRole, LabTopology, docker_name, extra_container
 
 RESOURCE_ID_LABEL = f"{LABEL}.hcloud"
 """Set to ``<lab>/<backend ID>/<resource ID>`` on each container that the stand-in creates."""

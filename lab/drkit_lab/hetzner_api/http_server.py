@@ -5,15 +5,16 @@ from __future__ import annotations
 import json
 import secrets
 import threading
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from drkit_lab.hetzner_api import product_catalog, server_handlers
 from drkit_lab.hetzner_api.error_responses import DropConnection, ErrorResponse, invalid_input, not_found
-from drkit_lab.hetzner_api.project_state import COLLECTIONS, SimulatedProject, paginate, validate_labels
+from drkit_lab.hetzner_api.project_state import COLLECTIONS, CloudBackend, SimulatedProject, paginate, validate_labels
 from drkit_lab.hetzner_api.resource_handlers import (
     CREATE_HANDLERS,
     add_zone,
@@ -31,12 +32,6 @@ from drkit_lab.hetzner_api.resource_handlers import (
     volume_document,
 )
 from drkit_lab.hetzner_api.storage_box_handlers import handle_storage_box_request
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit_lab.hetzner_api.project_state import CloudBackend
-
 
 BANNER = "drkit-lab-stand-in-for-hetzner-cloud"
 HEADER = "X-Drkit-Stand-In"

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.clock import format_timestamp, parse_timestamp
-
-if TYPE_CHECKING:
-    from drkit_lab.hetzner_api.error_responses import InjectedErrors
-
+from drkit_lab.hetzner_api.error_responses import InjectedErrors
 
 Document = dict[str, Any]
 

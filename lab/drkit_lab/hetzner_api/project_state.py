@@ -7,10 +7,11 @@ import re
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from drkit.common.clock import format_timestamp
 from drkit.common.errors import DrkitError
@@ -24,12 +25,7 @@ from drkit_lab.hetzner_api.error_responses import (
     not_found,
     not_unique,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit_lab.routing_config import HaproxyService
-
+from drkit_lab.routing_config import HaproxyService
 
 Document = dict[str, Any]
 ResourceRef = tuple[str, int]

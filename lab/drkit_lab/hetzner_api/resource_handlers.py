@@ -5,19 +5,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import ipaddress
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit_lab import routing_config
 from drkit_lab.hetzner_api import product_catalog, server_handlers
 from drkit_lab.hetzner_api.error_responses import ErrorResponse, invalid_input, not_found, not_unique
-from drkit_lab.hetzner_api.project_state import is_target, validate_labels
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from drkit_lab.hetzner_api.project_state import SimulatedProject
-
+from drkit_lab.hetzner_api.project_state import SimulatedProject, is_target, validate_labels
 
 Document = dict[str, Any]
 _SUBNET_TYPE_SERVER_REMOVED, _VOLUME_SERVER_REMOVED = "2027-04-15", "2027-10-27"

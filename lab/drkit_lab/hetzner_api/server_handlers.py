@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import ErrorResponse, invalid_input, locked
-from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, is_target
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit_lab.hetzner_api.project_state import SimulatedProject
-
+from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, SimulatedProject, is_target
 
 Document = dict[str, Any]
 _MAX_USER_DATA_BYTES = 32 * 1024

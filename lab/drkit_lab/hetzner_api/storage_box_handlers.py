@@ -7,19 +7,14 @@ tokens; the stand-in serves it beside the Cloud API.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.clock import format_timestamp
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import ErrorResponse, invalid_input, not_found
-from drkit_lab.hetzner_api.project_state import matches_query, paginate, validate_labels
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from drkit_lab.hetzner_api.project_state import SimulatedProject
-
+from drkit_lab.hetzner_api.project_state import SimulatedProject, matches_query, paginate, validate_labels
 
 Document = dict[str, Any]
 

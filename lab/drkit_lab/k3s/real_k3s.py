@@ -6,13 +6,9 @@ import hashlib
 import re
 import shutil
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common.errors import PreflightFailed, UsageError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 BINARY_VARIABLE = "DRKIT_K3S_BINARY"
 IMAGES_VARIABLE = "DRKIT_K3S_IMAGES"

@@ -8,19 +8,16 @@ import platform
 import shutil
 import subprocess
 import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, cast
+from typing import IO, cast
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
 from drkit.common.state import cache_dir, exclusive_lock, workspace
 from drkit_lab import image_recipes, packages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
 
 COREDNS_VERSION = "1.13.2"
 LOCAL_PATH_VERSION = "0.0.37"

@@ -6,34 +6,27 @@ import hashlib
 import hmac
 import json
 import os
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.common import process
 from drkit.common.errors import DrkitError
+from drkit.common.progress import Reporter
 from drkit.common.state import cache_dir, exclusive_lock
 from drkit_lab import docker_engine
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import POSTGRES, ContextFile, ImageRecipe, read_recipe
-from drkit_lab.topology import ContainerRole
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.common.progress import Reporter
-    from drkit_lab.topology import LabContainer, LabTopology
-
+from drkit_lab.topology import ContainerRole, LabContainer, LabTopology
 
 CNPG, INGRESS, APP = "cnpg-stand-in", "ingress-stand-in", "docfast"
 

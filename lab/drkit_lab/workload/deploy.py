@@ -5,39 +5,33 @@ from __future__ import annotations
 import base64
 import http.client
 import json
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from importlib import resources
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
+from docker.models.containers import Container
 
 from drkit.cluster.kube import fields, kubeconfig
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common import process
 from drkit.common.clock import SystemClock
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.drill import cluster_health
 from drkit.drill.cluster_health import CLUSTER, DAEMON_SET, DEPLOYMENT
 from drkit_lab import containers, docker_engine, releases, routing_config, running_lab
-from drkit_lab.generated_files import TOKEN, ContainerFile
+from drkit_lab.generated_files import TOKEN, ContainerFile, LabFiles
 from drkit_lab.image_build import image_exists
-from drkit_lab.topology import ContainerRole
+from drkit_lab.topology import ContainerRole, LabTopology
 from drkit_lab.workload import artifacts
 from drkit_lab.workload.artifacts import CNPG, INGRESS, SITES, generate_certificate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.cluster.kube.api import Object
-    from drkit.common.progress import Reporter
-    from drkit_lab.generated_files import LabFiles
-    from drkit_lab.topology import LabTopology
-
 
 _HEALTHY_SECONDS = 300.0
 _WEB_SECONDS = 60.0

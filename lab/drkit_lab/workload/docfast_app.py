@@ -12,15 +12,11 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 import psycopg
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 PORT = 8080
 TITLE = os.environ["TITLE"]

@@ -5,13 +5,15 @@ from __future__ import annotations
 import base64
 import io
 import json
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.audit import audit_report
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.evaluate import AuditResult, run_audit
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
@@ -22,20 +24,13 @@ from drkit.common.errors import VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.steps.source import Source
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.vault import VaultReader
 from tests.support.audit.reference_cluster import reference
 from tests.support.certificates import Authority
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.steps.source import Source
-    from drkit.vault.vault import VaultReader
-
 
 FAMILY = {"k3s-certificate-expiring", "etcd-certificate-expiring", "authority-expiring", "ingress-certificate-expiring"}
 

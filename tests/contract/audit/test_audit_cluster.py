@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import yaml
@@ -26,11 +27,6 @@ from drkit.vault.points.signing import load_verifier
 from tests.support.audit.reference_cluster import reference
 from tests.support.kube.api_server import resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 CLUSTER_WIDE = {"nodes", "persistentvolumes", "namespaces"}
 

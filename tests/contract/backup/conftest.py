@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.contract.backup.test_multiple_vaults import Vaults
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

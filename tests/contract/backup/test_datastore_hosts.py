@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import socketserver
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.sources.k3s.datastore.external_datastores import tunnel_to_postgresql
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.postgres import LabPostgres
+from drkit_lab.postgres import LabPostgres
 
 
 @pytest.fixture

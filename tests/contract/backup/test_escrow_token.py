@@ -5,20 +5,16 @@ from __future__ import annotations
 import io
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.backup.escrow.collect_keys import token_from_backup
 from drkit.common.config import loader
+from drkit.common.config.model import Config
 from drkit.common.tar import TarEntry, TarWriter
 from drkit.vault.points.descriptor import encode_descriptor, encode_summary
 from tests.support import builders
 from tests.support.builders import NOON, source
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-
 
 SIGNER = builders.signer()
 

@@ -2,34 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.backup import merge_runs
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.merge_runs import seal_merged_point
+from drkit.cluster.kube.api import Object
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.errors import BackupFailed, ConfigurationError, DrkitError, SourceFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import MemoryStream
+from drkit.steps.source import SourceStream
 from drkit.vault.points import archive_names, catalog, missing_archives, signing
+from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.descriptor import Descriptor
+from drkit.vault.vault import ArchiveInput, StoredArchive
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.steps.source import SourceStream
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.descriptor import Descriptor
-    from drkit.vault.vault import ArchiveInput, StoredArchive
-
 
 POINT = archive_names.shared_point_id(datetime(2026, 3, 1, 3, tzinfo=UTC), "the Job's uid")
 NAMES = ("a", "b", "c")

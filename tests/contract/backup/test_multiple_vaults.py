@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from pathlib import Path
+from typing import Any, NoReturn, cast
 
 import pytest
 from typer.testing import CliRunner
@@ -36,15 +38,9 @@ from drkit.vault.points.archive_names import DESCRIPTOR
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
-
 
 BOTH = ("cluster", "offsite")
 LARGE = SMALL_SOURCE_BYTES + 1

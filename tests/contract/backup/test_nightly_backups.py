@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -20,10 +20,6 @@ from tests.contract.backup.test_multiple_vaults import Source
 from tests.support.clocks import ManualClock
 from tests.support.resource_usage import current_usage
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 pytestmark = pytest.mark.slow
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import GlobalsSource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.site import Site
+from drkit_lab.postgres import LabPostgres
+from tests.support.site import Site
 
 
 @pytest.fixture

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, NoReturn
+from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
@@ -15,20 +17,13 @@ from drkit.backup.verify_run import VerifyRun
 from drkit.common.config.sections import RetentionPolicy
 from drkit.common.errors import VaultUnreachable, VerificationFailed
 from drkit.common.progress import PlainReporter
-from drkit.service.monitor.status_assessment import AT_RISK, assess_status
+from drkit.service.monitor.status_assessment import AT_RISK, StatusAssessment, assess_status
 from drkit.service.monitor.status_facts import gather_facts
 from drkit.steps.restore_journal import points_in_use
 from drkit.vault.points import catalog
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
 from tests.contract.backup.test_multiple_vaults import Source, Vaults
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
-
-    from drkit.service.monitor.status_assessment import StatusAssessment
-
 
 DAY = timedelta(days=1)
 SHORT, LONG = RetentionPolicy(daily=2, weekly=0), RetentionPolicy(daily=30, weekly=0)

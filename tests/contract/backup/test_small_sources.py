@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -20,6 +21,7 @@ from drkit.backup.verify_run import VerifyRun
 from drkit.common.clock import SystemClock
 from drkit.common.errors import (
     BackupFailed,
+    DrkitError,
     HostKeyError,
     SourceFailed,
     VaultConnectionLost,
@@ -29,17 +31,11 @@ from drkit.common.errors import (
 from drkit.common.progress import PlainReporter
 from drkit.common.streams import background_stream
 from drkit.vault.points.archive_reader import stream_archive
+from drkit.vault.points.descriptor import Descriptor, SourceEntry
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.vault import StoredFiles
 from tests.contract.backup.test_multiple_vaults import LARGE, Source, Vaults
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from typing import Any
-
-    from drkit.common.errors import DrkitError
-    from drkit.vault.points.descriptor import Descriptor, SourceEntry
-    from drkit.vault.vault import StoredFiles
 
 
 class ScriptedSource(Source):

@@ -9,7 +9,8 @@ import sqlite3
 import threading
 from contextlib import closing
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -20,10 +21,6 @@ from drkit.common.state import open_directory
 from drkit.sources.k3s.datastore import etcd_snapshot
 from drkit.sources.k3s.datastore.detect import ServerInspection
 from drkit.sources.k3s.datastore.embedded_datastores import copy_sqlite, fingerprint_sqlite
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 TOKEN = "K10" + "a" * 64 + "::server:secret"
 TABLE = """

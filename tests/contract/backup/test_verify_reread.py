@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -19,15 +20,9 @@ from drkit.service.monitor.status_facts import gather_facts
 from drkit.vault.points import catalog, retention
 from drkit.vault.points.missing_archives import read_all_recorded_archives
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.vault.vault import VaultReader
-
 
 PERIOD = timedelta(days=10)
 POINTS = 12

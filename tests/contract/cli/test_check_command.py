@@ -6,7 +6,9 @@ import json
 import os
 import pwd
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -17,19 +19,12 @@ from drkit.common.errors import VaultUnreachable
 from drkit.drill.faults import revert_timer
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.runner import CheckNote, CheckRunner, CheckSpec
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner import hetzner_stub
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.kube.api_server import MemoryApi
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 SECRETS = resource("secrets", "Secret")

@@ -8,22 +8,15 @@ import pty
 import re
 import shlex
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import pytest
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
-from tests.support.site import DRKIT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from typer.testing import Result
-
-    from tests.support.site import Site
+from tests.support.site import DRKIT, Site
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import subprocess
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -14,12 +15,7 @@ from drkit.sources.postgres.client.programs import find_client
 from drkit.sources.postgres.load.pg_restore import pg_restore_command, restore_environment
 from tests.support.guide_reader import fill_in
 from tests.support.runbooks import document, guide
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.site import Site
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

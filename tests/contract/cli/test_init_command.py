@@ -7,26 +7,20 @@ import os
 import pwd
 import shutil
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.common.config.loader import load_config
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner import hetzner_stub
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.kube.api_server import MemoryApi
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")

@@ -7,15 +7,12 @@ the database ``small`` as ``shop`` with ``proofs: content``. Add one for each re
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.site import Site
+from tests.support.site import Site
 
 pytestmark = pytest.mark.slow
 

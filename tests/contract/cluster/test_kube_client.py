@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from drkit.cluster.kube import kubeconfig
+from drkit.cluster.kube.api import KubeApi, Object, WatchableApi
 from drkit.cluster.kube.client import MAX_PAGE_BYTES, PAGE_SIZE, HttpApi, connect
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
 from drkit.cluster.kube.transport import ATTEMPTS, FAIL_FAST_LIMITS, MAX_RETRY_SECONDS, HttpTransport
 from drkit.common.errors import KubeExpired, KubeRefused, KubeUnreachable
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.lab.lab_commands import kubectl
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import KubeApi, Object, WatchableApi
-
 
 NAME = f"contract-{uuid4().hex[:8]}"
 

@@ -10,10 +10,11 @@ import ssl
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -27,10 +28,6 @@ from tests.contract.cluster.test_ssh_connection import new_node
 from tests.contract.node_suite import shell_host
 from tests.support.kube.api_server import CONFIG_MAPS, memory_api
 from tests.unit.cluster.test_kubeconfig import CERTIFICATE, KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 class _Handler(BaseHTTPRequestHandler):

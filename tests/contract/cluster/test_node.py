@@ -8,7 +8,8 @@ import shutil
 import socket
 import tempfile
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -16,16 +17,9 @@ from drkit.cluster.nodes.inventory import LocalNode, connect_node, is_local_addr
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import NodeUnreachable
-from drkit_lab.storage_box_server import generate_ssh_key, run_borg_server
+from drkit_lab.storage_box_server import BorgServer, generate_ssh_key, run_borg_server
 from tests.contract.node_suite import NodeSuite, cut_connection, drain, shell, shell_host, ssh_node_script
 from tests.support.processes import command_line, descendants
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
-
 
 USER = pwd.getpwuid(os.geteuid()).pw_name
 

@@ -7,9 +7,10 @@ import os
 import socket
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -19,17 +20,12 @@ from websockets.http11 import Request, Response
 from websockets.sync.server import Server, ServerConnection, serve
 
 from drkit.cluster.kube import client, kubeconfig
+from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.cluster.kube.pod_exec import PROTOCOLS, execute, parse_exec_status
 from drkit.cluster.kube.transport import ApiEndpoint
 from drkit.common.errors import KubeRefused, KubeUnreachable, SourceFailed, SourceInterrupted
 from tests.support.lab.cluster_queries import get_object
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.kube.api import KubeClient, PodProcess
-
 
 SUCCESS = b'\x03{"metadata":{},"status":"Success"}'
 FAILURE = {

@@ -7,9 +7,10 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -17,11 +18,6 @@ from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.sources.commands.presets import PRESETS
 from tests.support.processes import command_line, descendants
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 # Like PID 1, it inherits orphans. It reaps none, and shares the program's process group.
 _INIT = """import ctypes, os, subprocess, sys

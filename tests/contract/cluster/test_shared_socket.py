@@ -7,17 +7,15 @@ import socket
 import ssl
 import tempfile
 import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from drkit.cluster.kube.shared_socket import SharedSocket
 from tests.unit.cluster.test_kubeconfig import CERTIFICATE, KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 
 class ExclusiveSocket(ssl.SSLSocket):

@@ -8,9 +8,10 @@ import re
 import signal
 import socket
 import subprocess
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -21,16 +22,11 @@ from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from drkit.common.redaction import register_secret
 from drkit.drill.probes.prober import EchoServer
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.cluster.test_node import failure, host_ssh_settings
 from tests.contract.node_suite import cut_connection, drain, shell, shell_host, sleeping
 from tests.support.processes import descendants
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
 
 
 @pytest.fixture

@@ -8,12 +8,14 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -22,15 +24,8 @@ from drkit.cli.main import app
 from drkit.sources.k3s.restore.stale_objects import PODS
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-from tests.support.site import finish
+from tests.support.site import CommandResult, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.site import CommandResult
-
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 WITHIN_BUDGET, REFUSED, EXCEEDED, INVALID, INTERRUPTED = 0, 16, 20, 22, 130

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
@@ -19,10 +19,6 @@ from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit_lab import postgres as lab_postgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 _SETTINGS = {
     "synchronous_standby_names": "dead",

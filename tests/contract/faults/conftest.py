@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit.drill.faults.fault import FaultContext
 from drkit_lab.image_build import ensure_node
-from tests.support.lab.machine import NAME, boot_machine
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from tests.support.lab.machine import Machine
-
+from tests.support.lab.machine import NAME, Machine, boot_machine
 
 RUN = "20261122T024500Z-of-the-test"
 

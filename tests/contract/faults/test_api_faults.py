@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -22,13 +23,8 @@ from drkit.setup.checks import cluster_checks
 from drkit.sources.k3s.restore.stale_objects import NODES, PODS
 from tests.contract.fault_suite import LONG
 from tests.contract.faults.conftest import RUN
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.kube.api_server import MemoryApi
 
 
 def pod(name: str, owner: str = "ReplicaSet") -> dict[str, Any]:

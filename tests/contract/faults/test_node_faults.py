@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar
 
 import pytest
 
 from drkit.drill import inject_faults
 from drkit.drill.faults.cleanup import revert_leftovers
+from drkit.drill.faults.fault import Fault, FaultContext
 from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.record import NOTHING_TO_REVERT
 from drkit.drill.resolved_scenario import Injection
-from tests.contract.fault_suite import LONG, FaultSuite
-from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK
+from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
+from tests.support.lab.machine import NAME, PEER, PEER_PORT, SMALL_DISK, Machine
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from drkit.drill.faults.fault import Fault, FaultContext
-    from tests.contract.fault_suite import EffectCheck, FaultFactory
-    from tests.support.lab.machine import Machine
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 TRY_NETEM = "unshare --net tc qdisc add dev lo root netem delay 1ms"

@@ -7,9 +7,10 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NoReturn
+from typing import ClassVar, NoReturn
 
 import pytest
 
@@ -18,7 +19,7 @@ from drkit.common.errors import FaultFailed, NodeUnreachable, PreflightFailed, P
 from drkit.drill import inject_faults
 from drkit.drill.faults import revert_timer
 from drkit.drill.faults.cleanup import revert_leftovers
-from drkit.drill.faults.fault import FaultAssessment, FaultContext
+from drkit.drill.faults.fault import Fault, FaultAssessment, FaultContext
 from drkit.drill.faults.watchdog import (
     HostWatchdog,
     LocalWatchdog,
@@ -34,22 +35,14 @@ from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.providers.factory import create_power_control
 from drkit.providers.hetzner.hetzner_power import HetznerPower
 from drkit.providers.power_control import ProviderRevert
-from drkit_lab.hetzner_api.http_server import serve_api
-from tests.contract.fault_suite import LONG, FaultSuite
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
+from tests.contract.fault_suite import LONG, EffectCheck, FaultFactory, FaultSuite
 from tests.contract.faults.conftest import RUN
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster, not_none
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.processes import command_line
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.drill.faults.fault import Fault
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from tests.contract.fault_suite import EffectCheck, FaultFactory
-
 
 CLUSTER, TARGET_NODE = "of-the-test", "k3s-w1"
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import pytest
 
@@ -18,7 +19,7 @@ from drkit.drill.faults.fault import FaultContext
 from drkit.drill.faults.watchdog import HostWatchdog
 from drkit.drill.resolved_scenario import Injection
 from drkit.providers.hetzner.hetzner_power import HetznerPower
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.fault_suite import LONG, SHORT
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_node_faults import NodeFaultSuite
@@ -26,15 +27,8 @@ from tests.contract.faults.test_provider_faults import TARGET_NODE, is_detached,
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
 from tests.support.hetzner.restore_steps import TOKEN
-from tests.support.lab.machine import NAME
+from tests.support.lab.machine import NAME, Machine
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from tests.support.lab.machine import Machine
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

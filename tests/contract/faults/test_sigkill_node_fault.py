@@ -8,18 +8,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.drill.faults.cleanup import revert_leftovers
 from tests.contract.faults.conftest import RUN
-from tests.support.lab.machine import NAME, PEER, SMALL_DISK
+from tests.support.lab.machine import NAME, PEER, SMALL_DISK, Machine
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from tests.support.lab.machine import Machine
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours]
 

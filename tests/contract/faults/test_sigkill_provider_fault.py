@@ -9,27 +9,22 @@ import fcntl
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.drill.faults import watchdog
 from drkit.drill.faults.cleanup import revert_leftovers
 from drkit.providers.hetzner.hetzner_power import HetznerPower
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from typer.testing import CliRunner
@@ -13,10 +13,6 @@ from drkit.cli.main import app
 from drkit.drill.scenario_files import load_suite
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 LEASES = resource("leases", "Lease", "coordination.k8s.io")

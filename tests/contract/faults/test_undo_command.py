@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -16,7 +17,7 @@ from drkit.drill.faults.fault import FaultContext
 from drkit.drill.resolved_scenario import Injection
 from drkit.drill.run_suite import lock_drills
 from drkit.providers.hetzner.hetzner_power import HetznerPower
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.contract.faults.conftest import RUN
 from tests.contract.faults.test_provider_faults import CLUSTER, TARGET_NODE, is_off, leftover_notes
 from tests.support.hetzner.hetzner_memory import MemoryBackend
@@ -24,13 +25,6 @@ from tests.support.hetzner.old_cluster import RecordingReporter, create_old_clus
 from tests.support.hetzner.restore_steps import TOKEN
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 

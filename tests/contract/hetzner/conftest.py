@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.hetzner.restore_steps import TOKEN, hetzner
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
@@ -11,6 +9,7 @@ from drkit.providers.hetzner.cloud_api import HetznerApi
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit_lab.hetzner_api import product_catalog
 from drkit_lab.hetzner_api.error_responses import FailedAction, RequestFault
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import (
     RESTORE,
     RecordingReporter,
@@ -20,9 +19,6 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
 )
 from tests.support.hetzner.restore_steps import APEX, hetzner, run_restore_steps
-
-if TYPE_CHECKING:
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 def test_lost_response_creates_no_duplicates(api: HetznerStandIn, provider: HetznerProvider) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.common.errors import ConfigurationError, PreflightFailed, ProviderFailed
 from drkit.providers.hetzner.hetzner_power import HetznerPower
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.provider import DesiredResources, ProvisionedServer
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.teardown import reap_restores
 from drkit_lab.hetzner_api.error_responses import RequestFault
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.hetzner_api.product_catalog import DEPRECATED_IMAGE
 from drkit_lab.hetzner_api.resource_handlers import add_zone, create_network, create_rrset
 from tests.contract.hetzner.test_rehearsal import CONFIG
@@ -28,12 +31,6 @@ from tests.support.hetzner.old_cluster import (
     topology,
 )
 from tests.support.hetzner.restore_steps import run_restore_steps
-
-if TYPE_CHECKING:
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit.providers.provider import DesiredResources, ProvisionedServer
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 PAST, FUTURE = "2020-01-01T00:00:00Z", "2099-03-01T00:00:00Z"
 

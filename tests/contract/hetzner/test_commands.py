@@ -5,7 +5,8 @@ from __future__ import annotations
 import getpass
 import json
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -24,6 +25,8 @@ from drkit.setup.create_storage_box import create_account
 from drkit.vault.borg import BorgVault
 from drkit.vault.points import signing
 from drkit_lab.hetzner_api.error_responses import FailedAction
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.hetzner.test_api_rules import FUTURE, find_resource
 from tests.support.audit.reference_cluster import node
 from tests.support.hetzner.hetzner_memory import add_storage_box
@@ -31,13 +34,6 @@ from tests.support.hetzner.old_cluster import RecordingReporter, create_old_clus
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.kube.kubeconfigs import kubeconfig
 from tests.support.schedule import cronjobs_tree
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.storage_box_server import BorgServer
-
 
 READER, WRITER = {"env": "READER"}, {"env": "WRITER"}
 TOKENS = {"token": READER, "prune_token": WRITER}

@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import os
 import pwd
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from ruamel.yaml import YAML
@@ -14,17 +15,12 @@ from ruamel.yaml import YAML
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit.providers import first_boot, naming
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import shell_host
+from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import create_old_cluster, requested_resources
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.storage_box_server import BorgServer
-    from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 
 def test_initial_host_key_is_recorded_and_can_be_replaced(

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,16 +17,11 @@ from drkit.common.errors import ProviderFailed
 from drkit.providers.hetzner.storage_box import connect
 from drkit.setup import create_storage_box
 from drkit_lab.hetzner_api.error_responses import RequestFault
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.cli.test_init_command import init
 from tests.contract.hetzner.test_api_rules import find_resource
 from tests.support.hetzner.hetzner_memory import add_storage_box
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.storage_box_server import BorgServer
 
 
 @pytest.fixture(autouse=True)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hcloud._client import ClientBase
 
-from drkit.providers.provider import RETAINED
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.provider import RETAINED, DesiredResources
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import (
     RESTORE,
@@ -20,13 +22,6 @@ from tests.support.hetzner.old_cluster import (
     requested_resources,
 )
 from tests.support.hetzner.restore_steps import TOKEN, hetzner, run_restore_steps
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit.providers.provider import DesiredResources
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class Killed(BaseException):

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.errors import PreflightFailed, ProviderFailed
 from drkit.providers import naming
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
 from drkit.providers.provider import ADOPTED, CREATED
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner import old_cluster
+from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import (
     RESTORE,
+    RecordingReporter,
     client,
     create_old_cluster,
     delete_resources,
@@ -21,12 +24,6 @@ from tests.support.hetzner.old_cluster import (
 )
 from tests.support.hetzner.restore_steps import run_restore_steps
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from tests.support.hetzner.hetzner_memory import MemoryBackend
-    from tests.support.hetzner.old_cluster import RecordingReporter
 
 
 def test_existing_resources_are_adopted(

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_openapi import Exchange, recorded, violations
 from tests.support.hetzner.old_cluster import RESTORE, create_old_cluster, delete_resources, requested_resources
 from tests.support.hetzner.restore_steps import run_restore_steps
-
-if TYPE_CHECKING:
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 def test_restore_conforms(api: HetznerStandIn, provider: HetznerProvider) -> None:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from drkit.providers.provider import DesiredResources
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import create_old_cluster, delete_resources, requested_resources
 from tests.support.hetzner.restore_steps import APEX
-
-if TYPE_CHECKING:
-    from drkit.providers.provider import DesiredResources
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class TestHetznerBesideTheOldCluster(ProviderSuite):

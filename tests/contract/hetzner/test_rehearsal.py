@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -14,24 +16,17 @@ from drkit.cli.main import app
 from drkit.common.clock import format_timestamp
 from drkit.common.config.model import Config
 from drkit.providers import naming
-from drkit.providers.provider import REMOVED, RETAINED
+from drkit.providers.hetzner.hetzner_provider import HetznerProvider
+from drkit.providers.provider import REMOVED, RETAINED, DesiredResources
 from drkit.providers.resource_planner import for_rehearsal
 from drkit.restore.request import RestoreRequest
 from drkit.restore.teardown import reap_restores, reap_target
 from drkit.steps import restore_journal as journal
+from drkit.steps.restore_journal import Journal
 from drkit.steps.step_graph import RestorePlan, Step
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter, create_old_cluster, project_state, requested_resources
 from tests.support.http_sink import Sink, sink
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-    from drkit.providers.provider import DesiredResources
-    from drkit.steps.restore_journal import Journal
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 CONFIG = Config.model_validate({"vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}}})

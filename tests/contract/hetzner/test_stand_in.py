@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hcloud
 import pytest
@@ -14,12 +14,10 @@ from hcloud.zones import ZoneRecord
 
 from drkit_lab.hetzner_api import http_server
 from drkit_lab.hetzner_api.error_responses import FailedAction, RequestFault
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
+from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import NODES, OTHER_KEY, client, create_old_cluster, not_none
 from tests.support.hetzner.restore_steps import TOKEN
-
-if TYPE_CHECKING:
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from tests.support.hetzner.hetzner_memory import MemoryBackend
 
 
 def assert_server_refused(api: HetznerStandIn, code: str, **body: Any) -> None:

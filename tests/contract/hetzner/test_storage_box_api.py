@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import hcloud
 import pytest
 from hcloud.locations import Location
 from hcloud.storage_box_types import StorageBoxType
-from hcloud.storage_boxes import StorageBoxSnapshotPlan
+from hcloud.storage_boxes import BoundStorageBox, StorageBoxSnapshotPlan
 
 from drkit.providers.hetzner import storage_box
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.hetzner_memory import add_storage_box
-
-if TYPE_CHECKING:
-    from hcloud.storage_boxes import BoundStorageBox
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 PASSWORD = "Long-enough-1"
 

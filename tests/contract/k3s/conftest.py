@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import platform
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit_lab import image_build, image_recipes
@@ -16,11 +17,6 @@ from drkit_lab.k3s import standin_build
 from drkit_lab.k3s.real_k3s import BINARY_VARIABLE, IMAGES_VARIABLE, load_custom_k3s
 from drkit_lab.k3s.standin_build import GoModule
 from tests.support.k3s.machines import PROBE, Machines, network
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
 
 
 @pytest.fixture(scope="session")

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.errors import TargetNotEmpty, WrongKey
 from drkit.common.progress import PlainReporter
@@ -23,17 +25,10 @@ from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.topology import DATABASE_PORT
 from tests.support.k3s.cluster import SECRET, TAINT, container, pods_running
+from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, run_in_parallel, until
 from tests.support.k3s.stepped_restore import DATABASE, Login, SteppedRestore, back_up, run_and_kill
 from tests.support.postgres import postgres_clients
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from tests.support.k3s.machines import Machines
-
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

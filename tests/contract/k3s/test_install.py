@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.cluster.k3s import BINARY
+from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed
 from drkit.sources.k3s.restore import install_k3s
-from tests.support.k3s.nodes import docker, until
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, docker, until
 from tests.support.k3s.stepped_restore import INSTALLER, Login
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.nodes.ssh import SshNode
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 

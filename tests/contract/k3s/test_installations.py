@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -11,15 +11,10 @@ from drkit.cluster.k3s import BINARY
 from tests.contract.k3s.test_cluster_restore import boot_machines, count_ready_pods, plan_restore
 from tests.support.k3s.cluster import SECRET, container
 from tests.support.k3s.installations import INSTALLATIONS, Host, Installation
+from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, docker, run_in_parallel, until
 from tests.support.k3s.stepped_restore import Login, back_up
 from tests.support.streams import read
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.k3s.machines import Machines
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]
 

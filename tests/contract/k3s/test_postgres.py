@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit_lab.image_build import ensure_image
 from drkit_lab.image_recipes import read_recipe
 from drkit_lab.topology import DATABASE_PORT
 from tests.support.k3s.cluster import SECRET
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.k3s.cluster import SECRET, heartbeat
+from tests.support.k3s.machines import Machines
 from tests.support.k3s.nodes import Node, power_on, run_in_parallel, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.k3s.machines import Machines
-
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.k3s.cluster import container, heartbeat, pods_running
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from drkit.backup.verify_run import VerifyRun
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.clock import SystemClock
@@ -17,20 +20,12 @@ from drkit.common.config.sections import SshConfig
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.extract_files import extract_sources
+from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.diff import diff_archives
 from drkit.vault.points.selection import select_newest, select_point
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.vault.points.descriptor import Descriptor
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 SECRETS = resource("secrets", "Secret")

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from psycopg import sql
 
 from drkit.sources.postgres import fingerprints
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.postgres import LabPostgres
-
+from drkit_lab.postgres import LabPostgres
 
 _ACTIVE_TIMEOUTS = r"""select name from pg_catalog.pg_settings
  where name ~ '^(lock|statement|.*(session|transaction))_timeout$' and setting <> '0' order by 1"""

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from drkit.common.errors import SourceFailed
 from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.pooler import pooler
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit_lab.postgres import LabPostgres
 
 
 def test_transaction_mode_is_refused(postgres: LabPostgres, database: Callable[..., str]) -> None:

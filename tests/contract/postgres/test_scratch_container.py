@@ -6,8 +6,10 @@ import json
 import os
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -15,15 +17,9 @@ from drkit.common.errors import PreflightFailed
 from drkit.common.progress import PlainReporter
 from drkit.common.state import owned_directory
 from drkit.sources.postgres.scratch import container
+from drkit.sources.postgres.scratch.server import ScratchServer
+from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.stand_in_image import docker, require_docker
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from contextlib import AbstractContextManager
-
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit_lab.postgres import LabPostgres
-
 
 pytestmark = [pytest.mark.docker, pytest.mark.slow]
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -17,18 +18,12 @@ from drkit.common.progress import PlainReporter
 from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.load.pg_restore import LocalPgRestore
 from drkit.sources.postgres.scratch import container
+from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.scratch.start import start_scratch_server
+from drkit_lab.postgres import LabPostgres
 from tests.conftest import SMALL_SCHEMA
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit_lab.postgres import LabPostgres
-
-    Start = Callable[[], AbstractContextManager[ScratchServer]]
+Start = Callable[[], AbstractContextManager[ScratchServer]]
 
 
 @pytest.fixture(scope="module")

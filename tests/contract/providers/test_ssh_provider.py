@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from drkit.common.config.sections import Target
 from drkit.common.errors import PreflightFailed
+from drkit.providers.provider import DesiredResources
 from drkit.providers.resource_planner import plan_resources
 from drkit.providers.ssh_provider import SshProvider
 from tests.contract.provider_suite import ProviderSuite
 from tests.support.hetzner.old_cluster import RESTORE
-
-if TYPE_CHECKING:
-    from drkit.providers.provider import DesiredResources
 
 
 class TestSsh(ProviderSuite):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
-from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, PODS, SECRETS
@@ -23,12 +25,6 @@ from tests.support.kube.api_server import LIST_VERBS, MemoryApi
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.dump_routes import start_server
 from tests.unit.restore.test_cnpg_recreate import ID, cluster, secret
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
 
 __all__ = ["memory_server"]
 

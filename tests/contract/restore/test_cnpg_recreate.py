@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster
-from drkit.cluster.kube.api import FIELD_MANAGER, Operation, patch_if_exists, perform_operation
+from drkit.cluster.kube.api import FIELD_MANAGER, Object, Operation, Resource, patch_if_exists, perform_operation
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import HttpTransport
 from drkit.common.errors import KubeRefused, RestoreFailed
@@ -19,12 +20,6 @@ from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, buil
 from tests.contract.cluster.test_kube_client import StoppedClock
 from tests.support.kube.api_server import LIST_VERBS, MemoryApi, memory_api
 from tests.unit.restore.test_cnpg_recreate import ID, OWNER, cluster, make_object, secret
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.kube.api import Object, Resource
-
 
 MAIN = PostgresCluster("postgres", "main-db")
 _Answer = TypeVar("_Answer")

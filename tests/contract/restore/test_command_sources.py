@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import select
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
@@ -17,15 +19,10 @@ from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.setup.checks.cluster_checks import _check_command
 from drkit.sources.commands.workload_pod import find_workload_pod
 from drkit.sources.objects.restore.suspend_workloads import suspend
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.retention import detect_shrinkage, measure_content
 from tests.support.kube.api_server import resource
 from tests.support.kube.command_pod import PODS, CommandPod, command_pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.vault.points.descriptor import SourceEntry
 
 
 @pytest.fixture

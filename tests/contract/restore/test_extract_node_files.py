@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -13,9 +13,6 @@ from drkit.restore.extract_files import extract_sources
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.vault.points.descriptor import SourceEntry
 from tests.support.vault.memory_vault import MemoryVault, store_source
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

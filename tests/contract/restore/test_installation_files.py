@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.k3s.installations import DATASTORES, ENDPOINT, ETCD, INSTALLATIONS, POSTGRESQL, Host
 from tests.support.restore.simulated_restore import TOKEN, Node, Restored, simulate_restore, topology
 from tests.unit.restore.test_cluster_variants import NETWORK, NEW
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MODES = ("etcd", "manifests")
 PASSWORD = k3s.token_password(TOKEN)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
@@ -15,9 +16,6 @@ from drkit.common.errors import PreflightFailed, RestoreFailed, WrongKey
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.restore_datastore import DONE_STAMP, DatastoreArchive, restore_etcd, snapshot_path
 from tests.support.k3s.directory_node import DirectoryNode
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SETTINGS = K3sSettings()
 SNAPSHOT = snapshot_path(SETTINGS)

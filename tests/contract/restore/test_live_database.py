@@ -6,21 +6,17 @@ import os
 import sqlite3
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.kube.command_pod import CommandPod, command_pod
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.vault.points.descriptor import SourceEntry
 
 # Destroys the data first, then runs the script "on-CONTENT", if the test has written one.
 RESTORE = 'cd; new=$(cat); echo half >data; if [ -e "on-$new" ]; then . "./on-$new"; fi; echo "$new" >data'

@@ -7,9 +7,10 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -22,10 +23,6 @@ from tests.contract.restore.test_mounted_volumes import contents
 from tests.contract.restore.test_volume_round_trip import NAME, Cluster
 from tests.support.kube.api_server import memory_api
 from tests.support.vault.memory_vault import MemoryVault, store_source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 CREATE = "CREATE TABLE notes (body); INSERT INTO notes VALUES ('backup');"
 WAL, CHECKPOINT = "PRAGMA journal_mode = WAL;", "PRAGMA wal_checkpoint(TRUNCATE);"

@@ -11,9 +11,10 @@ import os
 import shlex
 import shutil
 import tarfile
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 from typer.testing import CliRunner
@@ -21,7 +22,9 @@ from typer.testing import CliRunner
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.node import WatchedProcess
 from drkit.common.clock import SystemClock
 from drkit.common.config.sections import Server, Target
 from drkit.common.errors import SourceFailed, VerificationFailed
@@ -35,13 +38,6 @@ from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import memory_api, resource
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.nodes.node import WatchedProcess
-
 
 PODS = resource("pods", "Pod")
 SOURCE = "volumes/docfast/uploads"

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import Resource
+from drkit.cluster.kube.client import HttpApi, connect
 from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.config.sections import Target
 from drkit.common.errors import TargetNotEmpty
@@ -17,6 +20,7 @@ from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.restore.request import RestoreRequest
 from drkit.service.cronjobs.cronjob_objects import labels as own_labels
+from drkit.sources.k3s.restore.cluster_api import AdminApi
 from drkit.sources.k3s.restore.server_access import TargetMachines
 from drkit.sources.objects.restore.isolation import (
     EXPIRES_LABEL,
@@ -33,15 +37,6 @@ from drkit.steps.step_graph import PendingDataDetails, RestorePlan, Step
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Resource
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.sources.k3s.restore.cluster_api import AdminApi
-
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster
+from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import connect
 from drkit.common.clock import SystemClock
 from drkit.restore.context import RestoreContext
@@ -23,13 +26,6 @@ from tests.e2e.test_cluster_restore_steps import RESTORE, ActionRunner, FakeJour
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import CONFIG_MAPS, NAMESPACES, MemoryApi, resource
 from tests.support.kube.cluster_site import ClusterSite, cluster_site
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object, Resource
-
 
 SECRETS = resource("secrets", "Secret")
 INGRESSES = resource("ingresses", "Ingress", "networking.k8s.io")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -22,11 +24,6 @@ from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import RestorePlan
 from tests.contract.restore.test_traffic_cutover import with_options
 from tests.support.hetzner.old_cluster import RecordingReporter
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 CONFIG = """
 cluster: {servers: [{name: old, address: 127.0.0.1}, {name: older, address: ADDRESS}]}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import os
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
@@ -15,7 +16,7 @@ from drkit.restore.plan.resolve_spec import resolve_rebuild
 from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.file_archive import read_node_files
 from drkit.sources.k3s.restore import install_k3s
-from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, OldNode
+from drkit.sources.k3s.restore.node_replacement import SKIP_FILE_CONTENT, NewNode, OldNode
 from drkit.sources.k3s.restore.node_steps import NodeSetups
 from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.steps.step_graph import RestorePlan
@@ -24,12 +25,6 @@ from tests.support.lab.node_access import read_source
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.unit.restore import test_resolve_spec
 from tests.unit.restore.test_rewrite_config import AGENT, CONFIG, FIRST, SERVER, UNIT, rewrite_node
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.sources.k3s.restore.node_replacement import NewNode
-
 
 FILE = "/srv/own/file"
 AGENT_ETC = "/var/lib/rancher/k3s/agent/etc"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from drkit.common.errors import RestoreFailed
@@ -11,10 +9,7 @@ from drkit.sources.objects.restore.isolation import RehearsalFilter
 from drkit.steps.step_graph import DatabaseDetails, PendingDataDetails, PostgresDetails, Step
 from tests.contract.restore.test_owner_references import CLUSTERS, SEALED, add, restoring, site
 from tests.support.kube.api_server import CONFIG_MAPS, resource
-
-if TYPE_CHECKING:
-    from tests.support.kube.cluster_site import ClusterSite
-
+from tests.support.kube.cluster_site import ClusterSite
 
 __all__ = ["site"]
 

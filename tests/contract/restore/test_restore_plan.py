@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cli.main import app
@@ -23,12 +24,6 @@ from drkit.common.streams import MemoryStream
 from drkit.sources.volumes.volume_claims import UncoveredVolume
 from drkit.steps import restore_journal as journal
 from drkit.vault.borg import open_vaults
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from typer.testing import Result
-
 
 CONFIG = """
 cluster: {name: docfast}

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,6 +14,7 @@ from drkit.cluster import k3s
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import KubeUnreachable, RestoreFailed
 from drkit.common.progress import PlainReporter
+from drkit.common.source_details import SourceDetails
 from drkit.restore.extract_files import extract_sources
 from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.datastore.detect import bootstrap_key_for
@@ -28,13 +31,6 @@ from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_server import NAMESPACES, MemoryApi
 from tests.support.kube.cluster_site import cluster_site
 from tests.support.vault.memory_vault import MemoryVault, store_source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from drkit.common.source_details import SourceDetails
-
 
 PLAN = RestorePlan("new", (Step("first", "wait", ""), Step("last", "wait", "")), (), mode="etcd")
 WEB = "cannot pull the image web:2 for shop/web-1, shop/web-2: ImagePullBackOff: not found\N{REPLACEMENT CHARACTER}"

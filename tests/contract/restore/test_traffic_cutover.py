@@ -7,9 +7,11 @@ import json
 import socket
 import ssl
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -31,18 +33,11 @@ from drkit.sources.k3s.restore.server_access import TargetMachines, server_to_re
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import RestorePlan
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.hetzner import old_cluster
 from tests.support.hetzner.hetzner_memory import MemoryBackend
 from tests.support.hetzner.old_cluster import RecordingReporter, client, create_old_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 TOKEN = "a-token-for-tests"
 CONFIG = """

@@ -5,10 +5,12 @@ from __future__ import annotations
 import io
 import json
 import shutil
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 from typer.testing import CliRunner
@@ -27,6 +29,7 @@ from drkit.restore.attempt import VaultFallback, execute_plan
 from drkit.restore.plan.cluster_plan import DATASTORE, FILES, LOAD_VOLUME, VERIFY_VOLUME
 from drkit.restore.plan.planner import RestorePlanner
 from drkit.restore.report_output import save_report
+from drkit.restore.restore_report import RestoreReport
 from drkit.restore.workload_data import VolumeSteps
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.k3s.restore.node_steps import NodeSetups
@@ -35,28 +38,20 @@ from drkit.sources.k3s.server_files import ServerFilesSource
 from drkit.sources.objects.objects_source import ManifestsSource
 from drkit.sources.objects.restore.object_steps import BackedUpObjects
 from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepAction
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.restore_journal import RestoreHistory
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, StepDetails, VolumeDetails
 from drkit.vault.points.archive_reader import read_globals
 from drkit.vault.points.descriptor import PARTIAL
+from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
 from tests.support import builders
 from tests.support.kube.api_server import memory_api
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from drkit.restore.restore_report import RestoreReport
-    from drkit.steps.executor import StepCall
-    from drkit.steps.restore_journal import RestoreHistory
-    from drkit.vault.points.point import SourceCopies
-    from drkit.vault.vault import VaultReader
-
 
 NODE = LocalNode("k3s-w1")
 VOLUME, SERVER_FILES = "volumes/docfast/uploads", "server-files/k3s-w1"

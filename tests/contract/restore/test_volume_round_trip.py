@@ -10,14 +10,18 @@ import os
 import socket
 import tarfile
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
 from drkit.backup.verify_deep import ContentReport, verify_contents
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.errors import RestoreFailed, SourceFailed, VerificationFailed
 from drkit.restore import workload_data
@@ -26,21 +30,13 @@ from drkit.sources.volumes import volume_archive
 from drkit.sources.volumes.volume_source import ClaimSource
 from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, VolumeDetails
+from drkit.vault.points.descriptor import SourceEntry
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.cluster.test_node import host_ssh_settings
 from tests.contract.node_suite import shell_host
 from tests.support.hetzner.old_cluster import RecordingReporter
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.vault.memory_vault import MemoryVault, store_source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit_lab.storage_box_server import BorgServer
-
 
 CLAIMS = resource("persistentvolumeclaims", "PersistentVolumeClaim")
 VOLUMES = resource("persistentvolumes", "PersistentVolume", namespaced=False)

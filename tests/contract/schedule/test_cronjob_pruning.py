@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -24,11 +26,6 @@ from drkit.vault.points import archive_names, catalog, signing
 from tests.support.clocks import ManualClock
 from tests.support.schedule.cronjobs_tree import config
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 START_TIME = datetime(2026, 3, 1, tzinfo=UTC)
 EVERYTHING, PRUNE = "everything-drkit", "prune-drkit"

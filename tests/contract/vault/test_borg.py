@@ -6,25 +6,21 @@ import os
 import shutil
 import threading
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.errors import VaultConnectionLost, VaultUnreachable, VerificationFailed, WrongKey
 from drkit.vault import borg_create, borg_extract
 from drkit.vault.borg import BorgVault
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.conftest import PASSPHRASE, local_repository, remote_repository
 from tests.support.streams import NAME, ContentStream, read, stream
 from tests.support.tcp_proxy import cutting_proxy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit_lab.storage_box_server import BorgServer
 
 
 def _fill(vault: BorgVault, content: bytes) -> None:

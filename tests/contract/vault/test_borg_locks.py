@@ -6,10 +6,10 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,10 +19,6 @@ from tests.contract.conftest import PASSPHRASE
 from tests.support.processes import descendants, is_alive
 from tests.support.streams import NAME
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 # The process id is one that the host does not use, so that Borg would take the lock for a stale one.
 _WRITER = """import pathlib, socket, sys

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -13,9 +13,6 @@ from drkit.common.streams import MemoryStream
 from drkit.vault.borg import BorgVault
 from tests.contract.conftest import PASSPHRASE, local_repository
 from tests.support.vault import borg_segments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def vault_at(path: Path) -> BorgVault:

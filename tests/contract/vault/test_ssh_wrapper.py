@@ -8,15 +8,13 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+import pytest
 
 from drkit.common.config.sections import VaultSsh
 from drkit.vault import ssh_wrapper
 from drkit.vault.ssh_multiplexer import Multiplexer
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    import pytest
 
 WRAPPER = [sys.executable, "-I", "-S", ssh_wrapper.__file__]
 

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import random
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, SourceFailed
+from drkit.vault.vault import StoredArchive, Vault
 from tests.support.streams import name, read, stream
-
-if TYPE_CHECKING:
-    from drkit.vault.vault import StoredArchive, Vault
 
 
 def _store(vault: Vault, archive: str, content: bytes = b"content", comment: str = "") -> StoredArchive:

@@ -6,18 +6,14 @@ Most helpers return a function that modifies the cluster's objects, its Hetzner 
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from tests.support.audit.reference_cluster import workload
+from drkit.audit.audit_snapshot import AuditSnapshot
+from tests.support.audit.reference_cluster import Objects, workload
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from tests.support.audit.reference_cluster import Objects
-
-    Project = dict[str, list[dict[str, Any]]]
+Project = dict[str, list[dict[str, Any]]]
 
 
 def no_change(_: Any) -> None: ...

@@ -7,15 +7,12 @@ import json
 import re
 import shlex
 from collections import defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.rules.rule import Fix
-
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.rules.rule import Fix
 
 KINDS: Final = {
     "Deployment": "deployments.apps",

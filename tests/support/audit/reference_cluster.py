@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.audit.audit_snapshot import (
     AuditSnapshot,
@@ -14,10 +15,6 @@ from drkit.audit.audit_snapshot import (
     ReplicationLag,
     SourceBackup,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
 
 Objects = dict[str, list[dict[str, Any]]]
 NOW = datetime(2026, 3, 1, 4, 0, tzinfo=UTC)

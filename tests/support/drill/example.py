@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.drill import record
-from drkit.drill.record import FAILED, OK, UNKNOWN, BeginEntry, ClusterEvent, FaultPhase, ProbeResult
+from drkit.drill.record import FAILED, OK, UNKNOWN, BeginEntry, ClusterEvent, FaultPhase, ProbeResult, RecordEntry
 from drkit.drill.resolved_scenario import NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, Drill, Injection, Probe
 from drkit.drill.verdict import (
     BALANCER,
@@ -27,12 +28,6 @@ from drkit.drill.verdict import (
     Verdict,
     WriteSummary,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.drill.record import RecordEntry
-
 
 RUN = "20261122T024500Z-worker-with-primary-down"
 SCENARIO = "worker-with-primary-down"

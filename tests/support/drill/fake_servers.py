@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import struct
-from typing import TYPE_CHECKING, Self, cast
+from collections.abc import Awaitable, Callable
+from typing import Self, cast
 
 import dns.flags
 import dns.message
 import dns.rcode
 import dns.rrset
 
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Awaitable, Callable
-
-    Handler = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+Handler = Callable[[str, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 HEALTHY, ERROR, TRUNCATED, SILENT = "answers", "error", "half", "silent"
 """Server modes: respond normally, return an error, close in mid-response, accept but never respond."""

@@ -5,19 +5,15 @@ from __future__ import annotations
 import asyncio
 import selectors
 import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
 from drkit.drill.probes.open_loop import RecordWriter, SeriesRunner, build_timetables
+from drkit.drill.probes.probe_client import ProbeClient
 from drkit.drill.record import ProbeResult, Recorder, read_record
 from drkit.drill.resolved_scenario import Probe
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.drill.probes.probe_client import ProbeClient
-
 
 WAIT_SECONDS = 60.0
 TIMEOUT = 0.3

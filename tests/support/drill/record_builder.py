@@ -19,8 +19,10 @@ Times of outages and events are seconds after the fault was sent.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 from drkit.drill import record
 from drkit.drill.record import (
@@ -48,11 +50,6 @@ from drkit.drill.resolved_scenario import (
     Probe,
     RequestPath,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
 
 OLD_PRIMARY, NEW_PRIMARY = "postgres/main-db-1", "postgres/main-db-2"
 OLD_SERVER, NEW_SERVER = "10.42.1.5", "10.42.2.7"

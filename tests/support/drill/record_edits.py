@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.record import FAILED, OK, ProbeResult, RecordEntry
 from drkit.drill.resolved_scenario import CONTROL, HTTP
+from drkit.drill.verdict import Verdict
 from tests.support.drill.record_builder import RecordBuilder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from drkit.drill.verdict import Verdict
-
 
 E = TypeVar("E", bound=RecordEntry)
 PAGE = "page"

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import itertools
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from drkit.common.errors import DrkitError
-from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses
+from drkit_lab.hetzner_api.project_state import BackendServerSpec, ReservedAddresses, SimulatedProject
 from drkit_lab.hetzner_api.storage_box_handlers import Document, create_storage_box
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from drkit_lab.hetzner_api.project_state import SimulatedProject
-    from drkit_lab.routing_config import HaproxyService
+from drkit_lab.routing_config import HaproxyService
 
 
 class MemoryBackend:

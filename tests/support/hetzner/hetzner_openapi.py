@@ -9,21 +9,18 @@ from __future__ import annotations
 import gzip
 import json
 import re
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
 from drkit_lab.hetzner_api.error_responses import ErrorResponse
 from drkit_lab.hetzner_api.http_server import _Handler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 _DOCUMENT = Path(__file__).with_name("cloud-openapi.json.gz")
 _NOT_COVERED = re.compile(r"/?|/storage_boxes.*|/stand-in/.*")

@@ -5,16 +5,13 @@ from __future__ import annotations
 import json
 import threading
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.providers.hetzner.project import ProjectResources
-
+from drkit.providers.hetzner.project import ProjectResources
 
 TOKEN = "a-token-for-tests"
 READ_ONLY_TOKEN = "a-token-that-only-reads"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import hcloud
 from hcloud.firewalls import FirewallRule
@@ -22,16 +23,11 @@ from hcloud.server_types import ServerType
 from hcloud.zones import Zone, ZoneRecord
 
 from drkit.common.config.sections import Target
+from drkit.common.progress import Task
 from drkit.providers.hetzner.project import read_project, select_cluster_resources
+from drkit.providers.provider import DesiredResources
 from drkit.providers.resource_planner import plan_resources
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.common.progress import Task
-    from drkit.providers.provider import DesiredResources
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 NODES = ("k3s-mgr", "k3s-w1", "k3s-w2")
 WORKERS = NODES[1:]

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from drkit.providers.hetzner.hetzner_provider import HetznerProvider
-from drkit.providers.provider import DnsRecordSet
+from drkit.providers.provider import DesiredResources, DnsRecordSet, ProvisionedServer
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from tests.support.hetzner.old_cluster import RecordingReporter
-
-if TYPE_CHECKING:
-    from drkit.providers.provider import DesiredResources, ProvisionedServer
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-
 
 TOKEN = "a-token-for-tests"
 APEX = "docfast.dev"

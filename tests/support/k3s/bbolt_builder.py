@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from random import Random
-
+from random import Random
 
 Pairs = list[tuple[bytes, bytes]]
 PAGE = 512

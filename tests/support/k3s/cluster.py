@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.support.k3s.machines import PROBE
-
-if TYPE_CHECKING:
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.nodes import Node
 
 SECRET = "a-token-for-tests"
 TAINT = "node-role.kubernetes.io/control-plane=true:NoSchedule"

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import io
 import subprocess
+from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.nodes.node import WatchedProcess
 from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.server_files import ServerFilesSource
 from tests.support.lab.node_access import read_source
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.cluster.nodes.node import WatchedProcess
-
 
 _UNSHARE = ("unshare", "--map-root-user", "--mount")
 _ENTER = """

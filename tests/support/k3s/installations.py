@@ -7,12 +7,8 @@ kube-hetzner ``init.tf`` and ``locals.tf``; k3s-io/k3s-ansible ``roles/k3s_serve
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
 ENDPOINT = "postgres://k3s:secret@db.example:5432/k3s"

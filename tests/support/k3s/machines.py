@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from ipaddress import IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit.common.state import exclusive_lock
 from drkit_lab import containers
 from drkit_lab.k3s.real_k3s import BINARY_VARIABLE
 from tests.support.k3s.nodes import Node, docker, run_in_parallel
 from tests.support.lab.docker_containers import node_container, server_container
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from ipaddress import IPv4Network
-
-    from docker import DockerClient
-
 
 PROBE = "localhost/drkit-tests/probe:1"
 """The image of the test pods, which serves the pod's name and can query other pods."""

@@ -10,14 +10,17 @@ import pickle
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
+from drkit.cluster.kube.api import KubeClient
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.node import Node as Host
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import K3sInstallation, SshConfig
 from drkit.sources.k3s.cluster_topology import TopologySource
@@ -42,18 +45,11 @@ from drkit.sources.k3s.restore.restore_datastore import (
 from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.sources.k3s.restore.stale_objects import CleanupRequest
 from drkit.sources.k3s.server_files import ServerFilesSource
+from drkit.steps.source import Source
 from drkit.vault.points.descriptor import SourceEntry
+from tests.support.k3s.nodes import Node
 from tests.support.streams import read
 from tests.support.vault.memory_vault import MemoryVault, store_source
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.cluster.kube.api import KubeClient
-    from drkit.cluster.nodes.node import Node as Host
-    from drkit.steps.source import Source
-    from tests.support.k3s.nodes import Node
-
 
 DATABASE = "db.example"
 """The host of an external database that the test workload refers to."""

@@ -6,14 +6,11 @@ the fields that drkit patches.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-
+from drkit.cluster.kube.api import Object
 
 Key = tuple[str, str, str]
 Leaf = tuple[str, ...]

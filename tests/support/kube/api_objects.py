@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import threading
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 import yaml
 
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object, Resource
-    from tests.support.kube.api_field_ownership import FieldOwnership
-
+from drkit.cluster.kube.api import Object, Resource
+from tests.support.kube.api_field_ownership import FieldOwnership
 
 ApiResponse = tuple[int, str, Any]
 """Status, content type and document."""

@@ -8,10 +8,11 @@ import re
 import select
 import socket
 import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import yaml
@@ -23,10 +24,6 @@ from drkit.setup.checks import cluster_checks
 from tests.support.kube import api_permissions
 from tests.support.kube.api_objects import APPLY, JSON, MemoryObjects, failure, key_of
 from tests.support.kube.kubernetes_schemas import violations
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
 
 LIST_VERBS = frozenset({"get", "list", "create", "patch", "delete"})
 _OBJECT = re.compile(r"(/api/v1|/apis/[^/]+/[^/]+)(?:/namespaces/([^/]+))?/([^/]+)(?:/([^/]+))?")

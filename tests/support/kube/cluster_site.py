@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
+
+import pytest
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.node import Node
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
 from drkit.common.config.sections import Secret, VaultConfig
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.cluster_topology import TopologySource
 from drkit.sources.objects.objects_source import ManifestsSource
+from drkit.steps.source import Source
 from drkit.vault.points import catalog
+from drkit.vault.points.descriptor import Descriptor
 from drkit.vault.points.signing import load_verifier
 from tests.support.kube.api_server import MemoryApi, memory_api
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    import pytest
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.steps.source import Source
-    from drkit.vault.points.descriptor import Descriptor
 
 
 class ClusterSite:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from drkit.backup.verify_deep import verify_contents
 from drkit.cluster.kube.client import connect
@@ -20,19 +22,12 @@ from drkit.restore.workload_data import CommandSteps
 from drkit.sources.commands.command_source import CommandSource
 from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import DumpDetails, PlannedSource, RestorePlan, Step
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.hetzner.old_cluster import RecordingReporter
-from tests.support.kube.api_server import memory_api, resource
+from tests.support.kube.api_server import MemoryApi, memory_api, resource
 from tests.support.kube.fake_pod import LocalExecution
 from tests.support.vault.memory_vault import MemoryVault, store_source
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.vault.points.descriptor import SourceEntry
-    from tests.support.kube.api_server import MemoryApi
-
 
 PODS, SERVICES = resource("pods", "Pod"), resource("services", "Service")
 

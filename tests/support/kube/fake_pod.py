@@ -5,18 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import SourceFailed
+from drkit_lab.postgres import LabPostgres
 from tests.support.processes import command_line, is_alive
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit_lab.postgres import LabPostgres
-
 
 SOCKETS = "/controller/run"
 

@@ -5,22 +5,16 @@ from __future__ import annotations
 import json
 import re
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.cluster.kube.kubeconfig import load_kubeconfig
-from drkit.cluster.kube.transport import HttpTransport
+from drkit.cluster.kube.transport import ApiEndpoint, HttpTransport
 from drkit.common.clock import SystemClock
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.transport import ApiEndpoint
-
 
 _REASONS = {410: "Expired", 429: "TooManyRequests", 500: "InternalError"}
 _FORWARDED_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")

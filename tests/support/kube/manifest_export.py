@@ -5,15 +5,13 @@ from __future__ import annotations
 import io
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
+from drkit.cluster.kube.api import KubeApi, Object, Resource
+from drkit.common.source_details import SourceDetails
 from drkit.common.tar import read_tar
 from drkit.sources.objects import read_export
 from drkit.sources.objects.objects_source import ManifestsSource
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.common.source_details import SourceDetails
 
 
 @dataclass(frozen=True)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.cluster.kube.api import Object
-
+from drkit.cluster.kube.api import Object
 
 _TEXTS = {
     "no": "no",

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.support.lab.lab_commands import kubectl
-
-if TYPE_CHECKING:
-    from tests.support.site import CommandResult
-
+from tests.support.site import CommandResult
 
 Lab = dict[str, Any]
 

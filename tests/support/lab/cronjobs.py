@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import yaml
 
 from drkit.common.config.loader import load_config
-from drkit.service.cronjobs.kustomize import render_tree
+from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 from drkit.vault.points.signing import load_or_create_signer
 from tests.support import ROOT
 from tests.support.lab.lab_commands import kubectl
 from tests.support.site import DRKIT
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.service.cronjobs.kustomize import KustomizeTree
-
 
 Lab = dict[str, Any]
 NAMESPACE = "test-cronjobs"

@@ -9,25 +9,22 @@ from __future__ import annotations
 import logging
 import subprocess
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.kubeconfig import parse_remote_kubeconfig
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import DrkitError
 from drkit.restore.workload_data import SELECTED_NODE
 from drkit.sources.volumes import volume_claims
+from drkit_lab.hetzner_api.project_state import SimulatedProject
 from drkit_lab.k3s.standin.agent import PAUSE_IMAGE
 from drkit_lab.topology import docker_name
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit_lab.hetzner_api.project_state import SimulatedProject
 
 DRIVER = "csi.hetzner.cloud"
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"

@@ -5,15 +5,12 @@ Ryuk is off, because its image needs a registry. Tests remove their containers, 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from testcontainers.core.container import DockerContainer
 
 from drkit_lab.topology import CAPABILITIES
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from testcontainers.core.container import DockerContainer
-
 
 _ENGINE_TIMEOUT_SECONDS = 600
 

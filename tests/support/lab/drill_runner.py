@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from tests.support.lab.lab_commands import COLD_START_SECONDS
-from tests.support.site import DRKIT, finish
+from tests.support.lab.lab_commands import COLD_START_SECONDS, LabUser
+from tests.support.site import DRKIT, CommandResult, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.site import CommandResult
-
 
 PASSED, EXCEEDED, WRITES_LOST, INVALID = 0, 20, 21, 22
 _SETTLED_SECONDS = 300.0

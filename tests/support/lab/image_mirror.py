@@ -13,20 +13,16 @@ import socket
 import subprocess
 import tarfile
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import IO, TYPE_CHECKING, Any
+from pathlib import Path
+from typing import IO, Any
 
+from docker import DockerClient
 from docker.errors import ImageNotFound
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from docker import DockerClient
-
-    from drkit_lab.releases import PublishedImage
-
+from drkit_lab.releases import PublishedImage
 
 _TYPE = "application/vnd.oci.image"
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from tests.support.site import DRKIT, CommandResult, finish
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 COLD_START_SECONDS = 3600
 """Time to build all images and Kubernetes on a new machine. Later runs take seconds."""

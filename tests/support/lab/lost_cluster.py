@@ -5,29 +5,25 @@ from __future__ import annotations
 import http.client
 import json
 import shlex
+import subprocess
 import uuid
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit.common.progress import PlainReporter
 from drkit_lab import containers, docker_engine, running_lab
 from drkit_lab.generated_files import LabFiles
+from drkit_lab.topology import LabTopology
 from drkit_lab.workload import artifacts
 from drkit_lab.workload.deploy import prepare_images
 from tests.support.lab.lab_commands import kubectl, run_ssh
 from tests.support.site import PASSPHRASE, CommandResult, Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from drkit_lab.topology import LabTopology
-
 
 Lab = dict[str, Any]
 NAMESPACE, CLUSTER = "postgres", "main-db"

@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from ipaddress import IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from docker import DockerClient
+from docker.models.containers import Container
+
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
 from drkit_lab import containers, generated_files, running_lab
 from tests.support.lab.docker_containers import node_container
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from ipaddress import IPv4Network
-
-    from docker import DockerClient
-    from docker.models.containers import Container
-
-    from drkit.cluster.nodes.node import Node
-
 
 LABEL = "drkit-tests.faults"
 NAME = "server-1"

@@ -6,20 +6,16 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common.config.sections import SshConfig
+from drkit.steps.source import Source
 from tests.support import ROOT
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.steps.source import Source
-
 
 Lab = dict[str, Any]
 

@@ -4,24 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import Object
+from drkit.cluster.kube.client import HttpApi, connect
 from drkit.cluster.kube.transport import BULK_LIMITS
-from drkit_lab.control_plane import control_plane
-from tests.support.kube.manifest_export import export
+from drkit_lab.control_plane import ControlPlane, control_plane
+from tests.support.kube.manifest_export import Exported, export
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.kube.client import HttpApi
-    from drkit_lab.control_plane import ControlPlane
-    from tests.support.kube.manifest_export import Exported
 
 
 class Plane:

@@ -7,31 +7,24 @@ import os
 import signal
 import subprocess
 import uuid
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit_lab import running_lab
 from drkit_lab.generated_files import TARGET
+from drkit_lab.hetzner_api.http_server import HetznerStandIn
 from drkit_lab.rehearse import destroy_nodes
-from drkit_lab.topology import ContainerRole
-from tests.support.lab.lab_commands import kubectl
+from drkit_lab.topology import ContainerRole, LabTopology
+from tests.support.lab.lab_commands import LabUser, kubectl
 from tests.support.lab.lost_cluster import SPARES, request_document, spare_machines
-from tests.support.runbooks import pages
+from tests.support.runbooks import Block, pages
 from tests.support.site import DRKIT, CommandResult
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from docker import DockerClient
-
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
-    from drkit_lab.topology import LabTopology
-    from tests.support.lab.lab_commands import LabUser
-    from tests.support.runbooks import Block
-
 
 TIME_PLACEHOLDER = "<time>"
 """The runbooks' placeholder for the last known good time."""

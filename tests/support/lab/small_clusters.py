@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit_lab import containers, running_lab
-from tests.support.lab.lab_commands import kubectl, run_ssh
+from drkit_lab.topology import LabTopology
+from tests.support.lab.lab_commands import LabUser, kubectl, run_ssh
 from tests.support.lab.lost_cluster import wait_for_command
 from tests.support.postgres import postgres_clients
 from tests.support.site import PASSPHRASE, CommandResult, Site
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from docker import DockerClient
-
-    from drkit_lab.topology import LabTopology
-    from tests.support.lab.lab_commands import LabUser
-
 
 TARGET = "again"
 SETTING = {"greeting": "grüß Gott", "lines": "one\ntwo\n"}

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import http.client
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from docker import DockerClient
 
 from drkit_lab import containers, routing_config, running_lab
-from drkit_lab.topology import ContainerRole
-
-if TYPE_CHECKING:
-    from docker import DockerClient
-
-    from drkit_lab.topology import LabTopology
+from drkit_lab.topology import ContainerRole, LabTopology
 
 
 def resolve_name(lab: dict[str, Any], name: str) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -20,23 +21,16 @@ from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
-from drkit.sources.postgres.wal.wal_archive import WalArchive, recovery_windows, windows_for
+from drkit.sources.postgres.wal.wal_archive import WalArchive, WalRecord, recovery_windows, windows_for
 from drkit.sources.postgres.wal.wal_recovery import recover
-from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
 from drkit.vault.points import signing
 from drkit_lab import postgres as lab_postgres
 from drkit_lab.ports import free_port
+from drkit_lab.postgres import LabPostgres
+from tests.support.site import Site
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.sources.postgres.wal.wal_archive import WalRecord
-    from drkit.sources.postgres.wal.wal_streams import WalStream
-    from drkit_lab.postgres import LabPostgres
-    from tests.support.site import Site
-
 
 _NOTES = "select note from public.notes order by id"
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import shutil
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from drkit.backup.verify_deep import restore_to_scratch
+from drkit.backup.verify_deep import ContentReport, restore_to_scratch
 from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.progress import PlainReporter
 from drkit.sources.postgres import roles
@@ -19,25 +20,20 @@ from drkit.sources.postgres.client.connection import parse_dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.load.load_dump import LoadResult
 from drkit.sources.postgres.restore import load_and_verify, target_database
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from drkit.sources.postgres.scratch.start import start_for_extensions
+from drkit.vault.points.descriptor import SourceEntry
 from drkit_lab import postgres as lab_postgres
+from drkit_lab.postgres import LabPostgres
 from tests.e2e.test_pod_restore import FixedDestination, SilentTask
 from tests.support.builders import source
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.vault.memory_vault import MemoryVault
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.backup.verify_deep import ContentReport
-    from drkit.sources.postgres.load.load_dump import LoadResult
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit_lab.postgres import LabPostgres
-
-    Access = NetworkDatabase | PodDatabase
+Access = NetworkDatabase | PodDatabase
 
 ROUTES = ("dsn", "pod", "directory")
 NAME = "billing"

@@ -6,16 +6,12 @@ import os
 import socket
 import struct
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import psycopg
 
 from drkit.sources.postgres.client.connection import Dsn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 _ENCRYPTION = (80877103, 80877104)
 """The request codes for TLS and GSSAPI (PostgreSQL, "Message Formats")."""

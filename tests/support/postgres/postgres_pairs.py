@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tests.support.lab.cluster_queries import (
     CLUSTERS,
@@ -18,10 +19,6 @@ from tests.support.lab.cluster_queries import (
 )
 from tests.support.lab.lab_commands import kubectl
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 Lab = dict[str, Any]
 

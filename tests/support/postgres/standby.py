@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import process
 from drkit.drill.probes.probe_database import DATABASE
 from drkit.sources.postgres.client.connection import Dsn, libpq_environment
 from drkit.sources.postgres.client.programs import unprivileged_user, wait_until_ready
 from drkit_lab.ports import free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.postgres import LabPostgres
+from drkit_lab.postgres import LabPostgres
 
 
 @contextmanager

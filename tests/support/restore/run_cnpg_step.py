@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cli.common import set_up
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import list_items
+from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.connect import connect_cluster
 from drkit.common.progress import PlainReporter
 from drkit.sources.k3s.restore.stale_objects import SECRETS
@@ -25,15 +27,9 @@ from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import open_descriptor, read_catalog
+from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import select_newest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 DATABASE_STEPS: dict[str, Callable[[TargetDatabase], Any]] = {
     "create": load_and_verify.create_database,

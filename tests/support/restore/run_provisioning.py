@@ -9,13 +9,14 @@ Each server serves a static page instead of running k3s.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common.clock import SystemClock
 from drkit.common.config.loader import load_config
+from drkit.common.config.model import Config
 from drkit.common.progress import PlainReporter
 from drkit.restore import provision
 from drkit.restore.attempt import execute_plan
@@ -29,12 +30,6 @@ from drkit.steps import restore_journal as journal
 from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan
 from tests.support.lab.node_access import shell
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.common.config.model import Config
-
 
 TARGET = "new-cluster"
 PROVIDER_ACTIONS = ("network", "server", "mark", "fence", "balancer", "health", "dns")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.config.model import Config
-from drkit.providers.provider import ProvisionedServer
+from drkit.providers.provider import DesiredResources, DesiredServer, ProvisionedServer
 from drkit.restore import fencing
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, SERVER, BackupContents
@@ -17,17 +18,10 @@ from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
 from drkit.sources.k3s.restore.node_replacement import RebuildSettings
 from drkit.sources.k3s.restore.node_steps import find_predecessor, pair_nodes
-from drkit.sources.k3s.restore.rewrite_config import rewrite_node_config
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
 from drkit.sources.k3s.restore.server_access import node_from_results, planned_nodes, server_to_result
 from drkit.steps.step_graph import RestorePlan
 from tests.support.builders import source
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from drkit.providers.provider import DesiredResources, DesiredServer
-    from drkit.sources.k3s.restore.rewrite_config import NodeSetup
-
 
 CONFIG = "/etc/rancher/k3s/config.yaml"
 REGISTRIES = "/etc/rancher/k3s/registries.yaml"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import yaml
 
@@ -10,13 +11,8 @@ from drkit.common.config.model import Config
 from drkit.common.config.shares import share_repositories
 from drkit.service.cronjobs.kustomize import KustomizeTree
 from drkit.setup.checks import cluster_checks
+from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.setup.checks.cluster_checks import ApiPermission
-
 
 COMMITTED = ROOT / "cronjobs"
 OVERLAYS = ("lab", "reference")

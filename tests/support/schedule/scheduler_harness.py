@@ -6,21 +6,16 @@ import sys
 import threading
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from drkit.service.monitor.job_events import BACKUP
+from drkit.common.progress import LogLevel
+from drkit.service.monitor.job_events import BACKUP, JobEvent
 from drkit.service.schedule.daemon import Daemon
 from drkit.service.schedule.job_records import JobStore
 from drkit.service.schedule.job_runner import SchedulerContext, VaultQueue
 from drkit.service.schedule.jobs import CronSchedule, ScheduledJob
 from tests.support.clocks import ManualClock
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.common.progress import LogLevel
-    from drkit.service.monitor.job_events import JobEvent
-
 
 BEGIN = datetime(2026, 3, 2, 1, tzinfo=UTC)
 _PROGRAM = """

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import json
 import signal
+import subprocess
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from drkit.common.clock import format_timestamp
-from tests.support.site import finish
+from tests.support.site import Site, finish
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.site import Site
-
 
 BACKUP = "backup/databases"
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def run_check(directory: Path, *, expect: int = 0) -> dict[str, dict[str, Any]]:

@@ -5,23 +5,19 @@ from __future__ import annotations
 import http.server
 import socket
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from drkit_lab.hetzner_api.http_server import serve_api
+from drkit.restore.provision import Infrastructure
+from drkit_lab.hetzner_api.http_server import HetznerStandIn, serve_api
 from drkit_lab.hetzner_api.project_state import ReservedAddresses
 from tests.contract.restore.test_traffic_cutover import TOKEN
 from tests.support.hetzner.hetzner_memory import MemoryBackend
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.restore.provision import Infrastructure
-    from drkit_lab.hetzner_api.http_server import HetznerStandIn
 
 
 class LoopbackMachines(MemoryBackend):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
+
+import pytest
 
 from drkit.backup.backup_run import BackupOutcome, BackupRequest, BackupRun
 from drkit.backup.prune import PruneRun
@@ -18,12 +22,6 @@ from drkit.vault.points.signing import load_verifier
 from tests.support.builders import NOON
 from tests.support.clocks import ManualClock
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    import pytest
 
 
 def rows(**tables: int) -> dict[str, Any]:

@@ -5,23 +5,18 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from drkit.common.errors import DrkitError, NoRepository, NoSuchPoint, VerificationFailed
+from drkit.common.source_details import SourceDetails
 from drkit.common.streams import MemoryStream
+from drkit.steps.source import Source
 from drkit.vault.points.descriptor import OK, SourceEntry
-from drkit.vault.vault import Archive, StoredArchive, StoredFiles
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.steps.source import Source
-    from drkit.vault.vault import ArchiveInput, VaultReader
-
+from drkit.vault.vault import Archive, ArchiveInput, StoredArchive, StoredFiles, VaultReader
 
 _BLOCK = 64 * 1024
 

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 _THRESHOLD_BYTES = 1_000_000
 """More than a backup writes before its first large source."""

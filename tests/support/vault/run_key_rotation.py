@@ -10,16 +10,12 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.backup.escrow import key_rotation
 from drkit.common.config.loader import load_config
 from drkit.common.progress import PlainReporter
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from tests.support.site import Site
-
+from tests.support.site import Site
 
 CONFIG = Path("drkit.yaml")
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import LoopbackStorageBox
+from drkit_lab.storage_box_server import LoopbackStorageBox
 
 
 def client(program: str, key: Path, port: int) -> list[str]:

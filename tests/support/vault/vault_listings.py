@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from drkit.vault.points.catalog import Catalog, build_catalog
-from drkit.vault.points.descriptor import FAILED, encode_descriptor, encode_summary
+from drkit.vault.points.descriptor import FAILED, Descriptor, encode_descriptor, encode_summary
+from drkit.vault.points.signing import Signer
 from drkit.vault.vault import Archive, VaultListing
 from tests.support import builders
 from tests.support.builders import source
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from drkit.vault.points.descriptor import Descriptor
-    from drkit.vault.points.signing import Signer
-
 
 SIGNER = builders.signer()
 VERIFIER = builders.verifier(SIGNER)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from html.parser import HTMLParser
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -26,15 +28,8 @@ from drkit.cli.main import app
 from drkit.drill.resolved_scenario import PROBE_KINDS
 from tests.support import html_checks
 from tests.support.audit.cluster_changes import add_objects, config_map
-from tests.support.audit.reference_cluster import NOW, hardened, node, snapshot
+from tests.support.audit.reference_cluster import NOW, Objects, hardened, node, snapshot
 from tests.support.audit.rule_violations import CASES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.audit.reference_cluster import Objects
-
 
 GUIDES = load_pages_by_path(runbook_directory())
 TUNED = "lb.interval=3s,lb.timeout=1s,node.grace=20s"

@@ -6,24 +6,18 @@ import json
 import random
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.audit.audit_snapshot import BACKUPS, AuditSnapshot, SourceBackup
 from drkit.audit.rules import RULES, check_rules
-from drkit.audit.rules.rule import SEVERITIES
+from drkit.audit.rules.rule import SEVERITIES, Finding
 from drkit.audit.settings import read_settings
 from tests.support import ROOT
-from tests.support.audit.cluster_changes import add_objects, config_map, container, with_backups
-from tests.support.audit.reference_cluster import hardened
+from tests.support.audit.cluster_changes import Case, add_objects, config_map, container, with_backups
+from tests.support.audit.reference_cluster import Objects, hardened
 from tests.support.audit.rule_violations import CASES
-
-if TYPE_CHECKING:
-    from drkit.audit.rules.rule import Finding
-    from tests.support.audit.cluster_changes import Case
-    from tests.support.audit.reference_cluster import Objects
-
 
 RULES_WITHOUT_COST = {
     "disruption-budget-idle": "the intended workload is unknown",

@@ -7,21 +7,24 @@ import shlex
 import subprocess
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.audit import k3s_servers
-from drkit.audit.audit_snapshot import CertificateInfo, EtcdUsage
+from drkit.audit.audit_snapshot import BackupState, CertificateInfo, EtcdUsage
 from drkit.audit.from_live_cluster import summarize_backups
 from drkit.audit.outage_model import unresponsive_target_time
 from drkit.audit.rules import check_rules
 from drkit.audit.settings import read_settings
 from drkit.audit.settings.timing_model import apply_overrides
+from drkit.cluster.nodes.inventory import ClusterMember
 from drkit.common.config.model import Config
 from drkit.common.config.sections import ClusterConfig
 from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.point import Point
 from tests.support.audit.cluster_changes import (
+    Project,
     add_objects,
     balancer_targets,
     combine,
@@ -36,20 +39,11 @@ from tests.support.audit.cluster_changes import (
     single_replica,
     update_servers,
 )
-from tests.support.audit.reference_cluster import NOW, hardened, pods, service, snapshot, workload
+from tests.support.audit.reference_cluster import NOW, Objects, hardened, pods, service, snapshot, workload
 from tests.support.builders import NOON, point, source
 from tests.support.certificates import Authority
 from tests.support.k3s.directory_node import DirectoryNode
 from tests.unit.audit.test_fixes import rule_findings
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.audit.audit_snapshot import BackupState
-    from drkit.cluster.nodes.inventory import ClusterMember
-    from drkit.vault.points.point import Point
-    from tests.support.audit.cluster_changes import Project
-    from tests.support.audit.reference_cluster import Objects
 
 
 def with_api_balancer(project: Project) -> None:

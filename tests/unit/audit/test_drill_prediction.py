@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from statistics import mean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.audit import outage_model
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.outage_model import (
     NODE_DOWN,
     NODE_ISOLATED,
@@ -18,6 +20,7 @@ from drkit.audit.outage_model import (
     DurationRange,
     FailureCase,
     FailurePath,
+    OutagePrediction,
     ProbeSampling,
     ProbeTarget,
     combine_paths,
@@ -29,13 +32,6 @@ from drkit.drill.judge.outages import OutageCriteria, find_outages
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
 from tests.support.audit.cluster_changes import config_map
 from tests.support.audit.reference_cluster import Objects, pods, snapshot, workload
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.outage_model import OutagePrediction
-
 
 PROBE_TIMING = ProbeSampling(interval=0.2, success_threshold=5)
 PAGE = ProbeTarget("http", workload="docfast/docfast", port=443)

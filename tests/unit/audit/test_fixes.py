@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import json
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 import yaml
 
 from drkit.audit import audit_report
 from drkit.audit.audit_report import format_fix
+from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.evaluate import run_audit
 from drkit.audit.rules import RULES, check_rules
-from drkit.audit.rules.rule import Fix, object_patch
+from drkit.audit.rules.rule import Finding, Fix, object_patch
 from drkit.audit.settings import read_settings
 from drkit.common.config.model import Config
 from drkit.common.config.patch_section import ObjectPatch
 from tests.support.audit.cluster_changes import (
+    Case,
     balancer_targets,
     combine,
     deployment,
@@ -28,15 +30,8 @@ from tests.support.audit.cluster_changes import (
     update_servers,
 )
 from tests.support.audit.fix_simulator import apply_fixes
-from tests.support.audit.reference_cluster import hardened
+from tests.support.audit.reference_cluster import Objects, hardened
 from tests.support.audit.rule_violations import CASES
-
-if TYPE_CHECKING:
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.rules.rule import Finding
-    from tests.support.audit.cluster_changes import Case
-    from tests.support.audit.reference_cluster import Objects
-
 
 _NEEDS_MACHINE: Final = "needs another machine; the finding contains its configuration"
 _NEEDS_DIAGNOSIS: Final = "the cause must be diagnosed first"

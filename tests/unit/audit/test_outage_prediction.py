@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 from hypothesis import given
@@ -30,10 +30,6 @@ from drkit.drill.verdict import PARTS
 from drkit_lab.balancer_checks import to_health_checks
 from drkit_lab.routing_config import INGRESS_SERVICES, HaproxyState
 from tests.support.audit.reference_cluster import Objects, node, pods, snapshot, workload
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 PAGE = ProbeTarget("http", workload="docfast/docfast", port=443)
 WRITE = ProbeTarget("sql-write", database="postgres/main-db", route="rw")

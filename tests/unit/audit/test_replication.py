@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from drkit.audit.outage_model import DRAINED, NODE_DOWN, FailureCase
+from drkit.audit.audit_snapshot import AuditSnapshot
+from drkit.audit.outage_model import DRAINED, NODE_DOWN, FailureCase, OutagePrediction
 from drkit.audit.predict import predict_outage
 from drkit.audit.settings import read_settings
 from tests.support.audit.reference_cluster import Objects, instance, snapshot
 from tests.unit.audit.test_fixes import rule_findings
 from tests.unit.audit.test_outage_prediction import WRITE, bounds
-
-if TYPE_CHECKING:
-    from drkit.audit.audit_snapshot import AuditSnapshot
-    from drkit.audit.outage_model import OutagePrediction
-
 
 REPLICA_NODE, PRIMARY_NODE = "k3s-w1", "k3s-w2"
 

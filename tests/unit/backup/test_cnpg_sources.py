@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.cnpg import PostgresInstance, wait_for_instance
+from drkit.cluster.kube.api import KubeClient
 from drkit.common.errors import KubeUnreachable, SourceFailed, SourceInterrupted
 from drkit.sources.postgres import cnpg_databases
+from drkit.sources.postgres.client.pod_access import PodDatabase
 from tests.unit.cluster.test_cnpg import MAIN, FakePsql, cluster, pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import KubeClient
-    from drkit.sources.postgres.client.pod_access import PodDatabase
-
 
 REFUSED = 'connection to server on socket "/controller/run/.s.PGSQL.5432" failed: No such file or directory'
 

@@ -6,7 +6,6 @@ import gzip
 import io
 import tarfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -18,11 +17,8 @@ from drkit.backup.escrow.collect_keys import assign_file_names, find_secret_refe
 from drkit.backup.escrow.export_bundle import ExportRecord, render_readme
 from drkit.common.config import loader
 from drkit.common.config.loader import edit_config, with_trusted_key
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, VerificationFailed
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-
 
 KEY = "ed25519:" + "A" * 43 + "="
 FULL = """\

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
+
+import pytest
 
 from drkit.backup.verify_results import (
     KnownProblem,
@@ -11,12 +13,6 @@ from drkit.backup.verify_results import (
     read_known_problems,
     write_known_problems,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
-
 
 OLD, NOW = "2026-03-01T03:00:00Z", "2026-03-02T03:00:00Z"
 SHOP = VerifyResult("database/shop", ("the dump ends early",))

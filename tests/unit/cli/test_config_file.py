@@ -6,7 +6,6 @@ import re
 import tempfile
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import jsonschema
 import pytest
@@ -15,7 +14,7 @@ from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
 from drkit.common.config.loader import load_config
-from drkit.common.config.model import config_schema
+from drkit.common.config.model import Config, config_schema
 from drkit.common.errors import UsageError
 from drkit.setup.config_file import make_passphrase, render_config, write_config
 from drkit.setup.discover import (
@@ -30,10 +29,6 @@ from drkit.setup.discover import (
     match_project,
 )
 from tests.support import ROOT
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-
 
 TRICKY_TEXT = st.one_of(
     st.text(max_size=30),

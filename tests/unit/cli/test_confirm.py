@@ -5,17 +5,13 @@ from __future__ import annotations
 import io
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import pytest
 
 from drkit.cli.common import require_cluster_name
 from drkit.common.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 CONSEQUENCE = "this deletes 3 servers"
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -14,10 +15,6 @@ from drkit.common.errors import ConfigurationError
 from drkit.service.cronjobs.kustomize import render_tree
 from tests.support import ROOT
 from tests.support.schedule.cronjobs_tree import config, config_document
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 REMOTE_VAULT = {"url": "ssh://u@b:23/./d", "passphrase": {"env": "P"}, "schedule": "0 3 * * *"}
 

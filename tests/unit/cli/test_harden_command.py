@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import stat
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -21,11 +23,6 @@ from tests.support.k3s.directory_node import DirectoryNode
 from tests.support.kube.api_field_ownership import FieldOwnership
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
 from tests.unit.cluster.test_patches import deployment, live_object
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 NODES = resource("nodes", "Node", namespaced=False)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING
+from pathlib import Path
+
+import pytest
 
 from drkit.setup.discover import InitOptions
 from drkit.setup.wizard import InitRequest, run_init
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
 
 
 def test_wrong_kubeconfig_and_wrong_name_are_asked_for_again(

@@ -7,7 +7,6 @@ import re
 import zipfile
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from hatchling.build import build_wheel
@@ -26,13 +25,10 @@ from drkit.audit.runbook_pages import (
 )
 from drkit.cli.main import app
 from drkit.common.config import loader
+from drkit.common.config.model import Config
 from tests.support import ROOT
 from tests.support.builders import point, source
 from tests.support.html_checks import self_contained
-
-if TYPE_CHECKING:
-    from drkit.common.config.model import Config
-
 
 PAGES = {runbook.situation: runbook for runbook in load_pages(runbook_directory())}
 CONFIG = """\

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -14,10 +15,6 @@ from drkit.sources.postgres.client.sql_session import PsqlSession, StatementFail
 from drkit.sources.volumes.volume_claims import find_uncovered_volumes, format_volume
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import compare_source_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 MAIN = PostgresCluster("postgres", "main-db")
 

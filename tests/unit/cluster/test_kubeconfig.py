@@ -7,7 +7,8 @@ import json
 import ssl
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
@@ -27,9 +28,6 @@ from drkit.cluster.kube.kubeconfig import (
 from drkit.common.clock import SystemClock
 from drkit.common.errors import ConfigurationError
 from drkit.common.redaction import mask
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def _pair() -> tuple[bytes, bytes]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi, connect
 from drkit.common.disclosure.hidden_values import HIDDEN
 from drkit.common.errors import KubeUnreachable
@@ -20,10 +21,6 @@ from drkit.sources.objects.object_diff import (
     diff_objects,
 )
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, memory_api, resource
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object, Resource
-
 
 SECRETS = resource("secrets", "Secret")
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 import io
 import json
 import os
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from datetime import datetime
+from pathlib import Path
 
 import pytest
 import yaml
 
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import ATTEMPTS, HttpTransport
 from drkit.common.errors import SourceFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.source_details import SourceDetails
 from drkit.common.tar import EntryType, TarEntry, TarWriter
 from drkit.sources.objects import read_export
 from drkit.sources.objects.export import LIST_ATTEMPTS
@@ -23,16 +27,7 @@ from drkit.sources.objects.spool import Spool
 from tests.support.builders import NOON
 from tests.support.kube import manifest_export
 from tests.support.kube.api_server import CONFIG_MAPS, LIST_VERBS, NAMESPACES, MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object
-    from drkit.common.source_details import SourceDetails
-    from tests.support.kube.manifest_export import Exported
-
+from tests.support.kube.manifest_export import Exported
 
 SECRETS = resource("secrets", "Secret")
 ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", namespaced=False)

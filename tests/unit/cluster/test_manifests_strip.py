@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -11,9 +12,6 @@ from hypothesis import strategies as st
 
 from drkit.cluster.kube.api import Object, Resource
 from drkit.sources.objects.restorable import skip_reason, strip_generated_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 STATIC_CHARTS = "https://%{KUBERNETES_API}%/static/charts"
 

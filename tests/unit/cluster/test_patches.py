@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -26,7 +28,8 @@ from drkit.cluster.declared_patches import (
     revert_warning,
     select_drifted,
 )
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import Object, Resource
+from drkit.cluster.kube.client import HttpApi, connect
 from drkit.common.config import loader
 from drkit.common.config.patch_section import Patch
 from drkit.common.errors import ConfigurationError, RestoreFailed
@@ -35,14 +38,6 @@ from tests.support import ROOT
 from tests.support.audit.reference_cluster import hardened
 from tests.support.kube.api_field_ownership import FieldOwnership
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.cluster.kube.client import HttpApi
-
 
 BUDGETS = resource("poddisruptionbudgets", "PodDisruptionBudget", "policy")
 CHART_CONFIGS = resource("helmchartconfigs", "HelmChartConfig", "helm.cattle.io")

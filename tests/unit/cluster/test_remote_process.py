@@ -7,8 +7,9 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,11 +19,6 @@ from drkit.cluster.nodes.node import _SEND
 from drkit.common import process
 from drkit.common.errors import NodeUnreachable
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
 
 _RUNS = 600
 _LATEST_SECONDS = 0.003

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.common.config.sections import VolumeSelector
 from drkit.common.errors import RestoreFailed, SourceFailed
 from drkit.restore.workload_data import choose_node
 from drkit.sources.objects.restore.suspend_workloads import find_volume_users
 from drkit.sources.volumes import volume_claims
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
 
 
 def claim(namespace: str, name: str, volume: str = "", **labels: str) -> Object:

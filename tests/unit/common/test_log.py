@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -27,10 +27,6 @@ from drkit.common.progress import (
 )
 from drkit.common.redaction import register_secret
 from tests.support.clocks import ManualClock
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 NOW = datetime(2026, 3, 2, 3, 0, 0, 250_000, tzinfo=UTC)
 

@@ -6,17 +6,13 @@ import signal
 import stat
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.common import state
 from drkit.common.errors import VaultLocked
 from drkit.common.state import remove_orphans, workspace
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 _HOLDER = """
 import sys

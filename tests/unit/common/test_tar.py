@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import subprocess
 import tarfile
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -13,10 +13,6 @@ from hypothesis import strategies as st
 
 from drkit.common.errors import VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter, read_tar
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 Entries = list[tuple[TarEntry, bytes]]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,12 +14,8 @@ from drkit.drill.choose_targets import resolve_scenario
 from drkit.drill.resolved_scenario import Injection, drill_from_json
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.drill.scenario_model import Scenario
-from drkit.drill.snapshot import NodeInfo, PodInfo, PostgresInfo
+from drkit.drill.snapshot import ClusterSnapshot, NodeInfo, PodInfo, PostgresInfo
 from tests.support.drill.sample_clusters import reference, three_servers
-
-if TYPE_CHECKING:
-    from drkit.drill.snapshot import ClusterSnapshot
-
 
 SHIPPED = {entry.name: scenario for entry, scenario in load_scenarios(find_scenarios(None))}
 MULTI_SERVER_SCENARIOS = {"one-server-down", "one-server-unreachable-for-client"}

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.clock import format_timestamp
@@ -28,12 +30,6 @@ from drkit.providers.provider import HEALTHY as TARGET_HEALTHY
 from drkit.providers.provider import UNHEALTHY, TargetHealth
 from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import DEPLOYMENTS, MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from drkit.cluster.kube.api import Object
-
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 NODES = resource("nodes", "Node", namespaced=False)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -27,9 +28,6 @@ from drkit.drill.faults.revert_timer import RevertTimer
 from drkit.drill.faults.slow_network import SlowNetwork
 from drkit.drill.inject_faults import FACTORIES, create_fault
 from drkit.drill.resolved_scenario import Injection
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_ruleset_drops_both_address_families_but_allows_ssh() -> None:

@@ -6,21 +6,16 @@ import errno
 import threading
 import time
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.common.errors import NodeUnreachable, PreflightFailed, ProberFailed
 from drkit.drill.inject_faults import FaultInjector
-from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, Recorder, read_record
+from drkit.drill.record import NOTHING_TO_REVERT, FaultPhase, RecordEntry, Recorder, read_record
 from drkit.drill.resolved_scenario import Injection
 from tests.support.drill.fake_fault import FakeFault
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.record import RecordEntry
 
 
 @pytest.fixture(autouse=True)

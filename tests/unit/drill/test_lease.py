@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.cluster import lease
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease, read_holder
@@ -18,12 +20,6 @@ from drkit.common import process
 from drkit.common.errors import ClusterBusy, KubeRefused, KubeUnreachable
 from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object
-
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 QUICK = LeaseTiming(duration=60, renew_interval=0.1, poll_interval=0.02)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.drill.phases import RecordFollower, SeriesStatus, unhealthy_series
 from drkit.drill.record import FAILED, OK, ProbeResult, Recorder, to_line
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def probe_result(number: int, outcome: str = OK, probe: str = "page", *, session: bool = False) -> ProbeResult:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -24,6 +25,7 @@ from drkit.drill.record import (
     FaultPhase,
     InstanceRows,
     ProbeResult,
+    RecordEntry,
     Recorder,
     SteadyStateCheck,
     read_record,
@@ -31,13 +33,6 @@ from drkit.drill.record import (
 from drkit.drill.resolved_scenario import Drill, Injection, Probe
 from tests.support.drill.fake_fault import FakeFault
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.drill.record import RecordEntry
-
 
 EVERY = 0.02
 DRILL = Drill(

@@ -5,12 +5,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.kube.kubeconfig import ApiAccess, KubeCredentials
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import PreflightFailed
 from drkit.drill.measurement import ProbeContext, connect_probes
 from drkit.drill.probes.prober import TunnelPool
@@ -26,12 +28,6 @@ from drkit.drill.probes.prober_config import (
 from drkit.drill.resolved_scenario import CONTROL_PROBE, Probe
 from drkit.drill.target_cluster import find_stand_ins
 from drkit.sources.postgres.roles import scram_verifier
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.nodes.node import Node
-
 
 ACCESS = ApiAccess("https://192.0.2.10:6443", b"", "", KubeCredentials(token="secret"))
 SQL = {

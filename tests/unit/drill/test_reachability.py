@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import socketserver
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
 from drkit.cluster.kube.client import connect
+from drkit.cluster.nodes.node import Node
 from drkit.drill import measurement
 from drkit.drill.cluster_health import POD, SERVICE
 from drkit.drill.resolved_scenario import Probe
 from tests.support.drill.sample_clusters import reference
 from tests.support.kube.api_server import memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.nodes.node import Node
-
 
 POLICIES = resource("networkpolicies", "NetworkPolicy", "networking.k8s.io")
 LABELS = {"cnpg.io/poolerName": "main-db-pooler"}

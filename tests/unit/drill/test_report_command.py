@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
 from drkit.drill import history
-from drkit.drill.record import BeginEntry, EndEntry, to_line
+from drkit.drill.record import BeginEntry, EndEntry, RecordEntry, to_line
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, RecordBuilder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from drkit.drill.record import RecordEntry
-
 
 RUN = "20261122T024500Z-worker-down"
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
 from drkit.common.errors import ConfigurationError
 from drkit.drill.target_cluster import require_lab
-
-if TYPE_CHECKING:
-    from drkit.providers.power_control import PowerControl
+from drkit.providers.power_control import PowerControl
 
 
 class FakeLabPower:

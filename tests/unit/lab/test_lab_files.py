@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 from ipaddress import IPv4Network
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
@@ -19,13 +20,7 @@ from drkit_lab.lab_command import _print_status
 from drkit_lab.lab_status import describe_lab
 from drkit_lab.lifecycle import parse_heartbeats, parse_start_time
 from drkit_lab.storage_box_server import BACKUP_ACCOUNT, SMALL_ACCOUNT
-from drkit_lab.topology import ContainerRole, LabDatastore, LabSpec, plan_topology
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit_lab.topology import LabTopology
-
+from drkit_lab.topology import ContainerRole, LabDatastore, LabSpec, LabTopology, plan_topology
 
 ACCESS = LabCredentials("ssh-ed25519 NODE", "ssh-ed25519 APPEND", "ssh-ed25519 FULL", "the-token", "the-password")
 

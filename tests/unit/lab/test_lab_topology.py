@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from ipaddress import IPv4Address, IPv4Network
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -25,10 +25,6 @@ from drkit_lab.topology import (
     plan_topology,
     required_recipes,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 SUBNET = IPv4Network("10.211.7.0/24")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,10 +18,6 @@ from drkit_lab.k3s.real_k3s import (
     write_node_files,
 )
 from drkit_lab.k3s.standin import VERSION
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 REAL = "k3s version v1.34.4+k3s1 (6b330558)\ngo version go1.24.13\n"
 

@@ -5,19 +5,15 @@ from __future__ import annotations
 import socket
 import socketserver
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit_lab.k3s.standin import node_state
 from drkit_lab.k3s.standin.networking import ApiServerProxy, is_dropped
 from drkit_lab.ports import free_port
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 _TIMEOUT_SECONDS = 30.0
 

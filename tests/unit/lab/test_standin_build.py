@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import tarfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -14,9 +13,6 @@ from drkit_lab import image_recipes, packages
 from drkit_lab.image_recipes import RECIPES_DIRECTORY
 from drkit_lab.k3s import standin_build
 from drkit_lab.k3s.standin import KUBERNETES_VERSION, version_text
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_reported_versions_are_the_installed_ones() -> None:

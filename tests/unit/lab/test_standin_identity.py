@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -12,10 +12,6 @@ from hypothesis import strategies as st
 
 from drkit_lab.k3s.standin import api_clients, bootstrap, node_state, pki, supervisor
 from drkit_lab.k3s.standin.log import FatalError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 CA = b"-----BEGIN CERTIFICATE-----\n"
 DIGEST = api_clients.ca_hash(CA)

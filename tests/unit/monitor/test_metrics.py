@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import stat
 import subprocess
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import urllib3
@@ -14,6 +16,7 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
+from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import DeliveryFailed, UsageError
@@ -27,13 +30,6 @@ from tests.support.drill.example import passed
 from tests.support.http_sink import Sink, sink
 from tests.support.prometheus import program
 from tests.unit.monitor.test_status_assessment import EVIL, HOUR, make_facts
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cli.common import CommandSetup
-
 
 BEGAN = "2026-03-01T12:00:00Z"
 Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]

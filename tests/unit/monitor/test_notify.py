@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import replace
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from datetime import datetime, timedelta
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -31,11 +32,6 @@ from drkit.service.monitor.status_facts import JobFacts, VaultFacts
 from tests.support.builders import NOON, point
 from tests.support.http_sink import Sink, sink
 from tests.unit.monitor.test_status_assessment import GOOD_POINT, make_facts
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-
 
 HOUR = timedelta(hours=1)
 DAY = 86400.0

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -34,15 +35,10 @@ from drkit.service.schedule.jobs import CronSchedule
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
 from drkit.vault.points import recoverability
 from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.point import Point
 from drkit.vault.points.recoverability import assess_recoverability
 from tests.support import html_checks
 from tests.support.builders import NOON, failed, point, source
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.vault.points.point import Point
-
 
 HOUR = timedelta(hours=1)
 EVIL = 'database/<script>alert(1)</script>&"\x1b[2J'

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,14 +21,9 @@ from drkit.vault.points.missing_archives import (
     record_from_listing,
     with_sealed_point,
 )
+from drkit.vault.vault import VaultListing
 from tests.support.builders import NOON, point_id
 from tests.support.vault.vault_listings import VERIFIER, Vaults
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from drkit.vault.vault import VaultListing
-
 
 BOTH = ("cluster", "databases")
 HOUR = timedelta(hours=1)

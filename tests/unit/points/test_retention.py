@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from borg.helpers import prune_split
@@ -15,13 +16,8 @@ from hypothesis import strategies as st
 from drkit.backup.prune import future_points
 from drkit.common.config.sections import RetentionPolicy
 from drkit.vault.points import retention
+from drkit.vault.points.point import Point
 from tests.support.builders import NOON, failed, point, source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.vault.points.point import Point
-
 
 RULES = ("hourly", "daily", "weekly", "monthly", "yearly")
 _AGES = st.lists(st.integers(0, 900 * 24), min_size=1, max_size=40, unique=True)

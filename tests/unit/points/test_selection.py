@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -14,6 +13,7 @@ from drkit.cli.points import describe_state
 from drkit.common.config.model import Config
 from drkit.common.config.sections import CnpgDatabase, Secret, VaultConfig
 from drkit.common.errors import NoSuchPoint, PreflightFailed
+from drkit.vault.points.point import Point
 from drkit.vault.points.selection import (
     ExpectedSources,
     align_with_source,
@@ -23,10 +23,6 @@ from drkit.vault.points.selection import (
     select_point,
 )
 from tests.support.builders import NOON, failed, point, source
-
-if TYPE_CHECKING:
-    from drkit.vault.points.point import Point
-
 
 HOUR = timedelta(hours=1)
 A, B = "database/a", "database/b"

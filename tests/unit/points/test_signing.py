@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from drkit.common.config.sections import Secret
 from drkit.common.errors import ConfigurationError, VerificationFailed, WrongKey
 from drkit.vault.points import signing
 from tests.support import builders
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def _config(file: Path, *trusted: str) -> Config:

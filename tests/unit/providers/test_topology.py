@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import copy
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.cluster.nodes import inventory
 from drkit.common.errors import SourceFailed
-from drkit.providers.hetzner.project import assignee, read_project, select_cluster_resources, selector_matches
+from drkit.providers.hetzner.project import (
+    ProjectResources,
+    assignee,
+    read_project,
+    select_cluster_resources,
+    selector_matches,
+)
 from tests.support.hetzner.hetzner_stub import TOKEN, serving
-
-if TYPE_CHECKING:
-    from drkit.providers.hetzner.project import ProjectResources
 
 
 def server(number: int, name: str, **extra: Any) -> dict[str, Any]:

@@ -4,26 +4,20 @@ from __future__ import annotations
 
 import json
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from datetime import datetime
 
 import pytest
 
 from drkit.cluster.kube import api_errors
+from drkit.cluster.kube.api import Object, Resource
 from drkit.cluster.kube.client import HttpApi
 from drkit.cluster.kube.transport import BULK_LIMITS, HttpTransport
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed, StatusCause, VerificationFailed
-from drkit.sources.objects.restore.apply import ObjectsRefused, apply
+from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, apply
 from drkit.sources.objects.restore.object_selection import spool_objects
 from tests.support.builders import NOON
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.sources.objects.restore.apply import ApplySummary
-
 
 SERVICES = resource("services", "Service")
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.sources.objects.restorable import skip_reason
 from drkit.sources.objects.restore.object_selection import K3sComponents, managed_reason, parse_k3s_components
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, resource
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
-
 
 ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", namespaced=False)
 DEFINITIONS = resource(

@@ -6,7 +6,6 @@ import json
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -29,11 +28,7 @@ from drkit.restore.plan.rebuild_spec import (
 )
 from drkit.restore.request import RestoreRequest
 from drkit.sources.k3s.datastore.detect import DatastoreType
-from drkit.steps.step_graph import NodeDetails, RestorePlan, parse_plan, sort_steps
-
-if TYPE_CHECKING:
-    from drkit.steps.step_graph import Step
-
+from drkit.steps.step_graph import NodeDetails, RestorePlan, Step, parse_plan, sort_steps
 
 FILES = ArchiveSpec("server-files/k3s-mgr", 5000)
 

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
+from drkit.cluster.kube.api import KubeClient
 from drkit.common import process
 from drkit.common.errors import KubeUnreachable, PreflightFailed, RestoreFailed
 from drkit.sources.postgres.restore import target_database
 from drkit.sources.postgres.restore.target_database import PrimaryDestination
 from tests.support.waiting import until
 from tests.unit.cluster.test_cnpg import MAIN, cluster, pod
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import KubeClient
 
 
 class FakeExecution:

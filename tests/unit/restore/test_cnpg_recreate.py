@@ -5,13 +5,14 @@ from __future__ import annotations
 import base64
 import copy
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cluster.cnpg import PostgresCluster, volume_bytes
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres.restore import cnpg_recreate, cnpg_spec
 from drkit.sources.postgres.restore.cnpg_recreate import (
     ClusterDependents,
@@ -26,9 +27,6 @@ from drkit.sources.postgres.restore.cnpg_spec import (
     build_replacement,
     find_incompatibilities,
 )
-
-if TYPE_CHECKING:
-    from drkit.common.source_details import SourceDetails
 
 Object = dict[str, Any]
 

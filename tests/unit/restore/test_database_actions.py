@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
@@ -12,16 +13,11 @@ from drkit.common.errors import TargetNotEmpty
 from drkit.restore.plan.cluster_plan import POD_PREFIX
 from drkit.sources.postgres.client.connection import APPLICATION_NAME
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
+from drkit.sources.postgres.client.sql_session import Row
 from drkit.sources.postgres.restore import database_actions, database_plan
 from drkit.steps.executor import StepCall
 from drkit.steps.step_graph import DatabaseDetails, RestorePlan, Step
 from tests.support.builders import source
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.sources.postgres.client.sql_session import Row
-
 
 DETAILS = {"dump_format": CUSTOM_FORMAT, "encoding": "UTF8", "versions": {"postgresql": "17.2", "extensions": {}}}
 ANSWERS: dict[str, list[Row]] = {

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import io
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -23,21 +24,14 @@ from drkit.sources.postgres.client.connection import parse_dsn
 from drkit.sources.postgres.restore import database_plan
 from drkit.sources.postgres.restore.database_actions import DatabaseRestore
 from drkit.steps import restore_journal as journal
-from drkit.steps.step_graph import RolesDetails
+from drkit.steps.step_graph import RestorePlan, RolesDetails
 from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.selection import RecoverySet, SelectedSource
+from drkit.vault.vault import VaultReader
 from tests.support.builders import NOON, failed, point, source, verifier
 from tests.support.streams import stream
 from tests.support.vault.memory_vault import MemoryVault
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.vault import VaultReader
-
 
 NOW = NOON + timedelta(hours=1)
 

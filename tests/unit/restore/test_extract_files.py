@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import os
 import tarfile
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -15,9 +15,6 @@ from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.common.tar import EntryType, TarEntry, TarWriter
 from drkit.restore.extract_files import confine_link, unpack_node_files
 from drkit.sources.k3s import file_archive
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def make_archive(*contents: tuple[TarEntry, bytes]) -> io.BytesIO:

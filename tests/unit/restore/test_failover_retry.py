@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
 from drkit.common import process
-from drkit.common.errors import PreflightFailed, RestoreFailed
+from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.restore import target_database
 from drkit.sources.postgres.restore.target_database import retry_on_failover
-
-if TYPE_CHECKING:
-    from drkit.common.errors import DrkitError
-    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 
 
 @dataclass

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.cluster import k3s
 from drkit.common.config.loader import load_config
+from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import ConfigurationError, PreflightFailed
 from drkit.sources.k3s.restore import install_k3s
 from drkit.sources.k3s.restore.node_replacement import OldNode
@@ -24,11 +25,6 @@ from tests.unit.restore.test_rewrite_config import (
     make_old_node,
     rewrite_node,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.common.config.sections import K3sInstallation
 
 
 def test_drop_ins_are_read_in_one_order() -> None:

@@ -5,22 +5,19 @@ from __future__ import annotations
 import base64
 import copy
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.cli.restore_options import parse_namespace_renames
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common.errors import NoSuchPoint, UsageError
 from drkit.sources.objects.restore.isolation import find_mentions, rename_in_object
 from drkit.sources.objects.restore.object_selection import parse_selector, select_objects
 from tests.support.kube import sample_objects
 from tests.support.kube.api_server import CONFIG_MAPS, DEPLOYMENTS, NAMESPACES, resource
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object, Resource
-
 
 ROLES = resource("clusterroles", "ClusterRole", "rbac.authorization.k8s.io", namespaced=False)
 CLUSTERS = resource("clusters", "Cluster", "postgresql.cnpg.io")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.api import Object, Resource
 from drkit.sources.objects import restorable
 from drkit.sources.objects.restore.difference_rules import FIELD_RULES, ObjectPair, explain_difference
 from drkit.sources.objects.restore.isolation import RehearsalFilter, rename_in_objects
@@ -21,11 +23,6 @@ from drkit.sources.objects.restore.object_verification import (
 )
 from tests.support import ROOT
 from tests.support.kube.api_server import CONFIG_MAPS, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.cluster.kube.api import Object, Resource
 
 
 def config_map(name: str, api_version: str = "v1", **data: str) -> Object:

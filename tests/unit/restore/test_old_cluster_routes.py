@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from drkit.restore import old_cluster
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 IPV4 = """Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
 eth0 00000000 01011FAC 0003 0 0 0 00000000 0 0 0

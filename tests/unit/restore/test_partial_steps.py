@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -14,17 +15,12 @@ from drkit.common.errors import RestoreFailed
 from drkit.common.progress import PlainReporter
 from drkit.restore.attempt import execute_plan
 from drkit.restore.report_output import report_path, save_report
-from drkit.restore.restore_report import COMPARED, DIFFERING_OBJECTS, ROW_COUNTS, TABLE_CHECKSUMS
+from drkit.restore.restore_report import COMPARED, DIFFERING_OBJECTS, ROW_COUNTS, TABLE_CHECKSUMS, RestoreReport
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import ConcurrencyGroup, StepAction, StepCall
 from drkit.steps.step_graph import RestorePlan, Step, parse_plan
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.restore.restore_report import RestoreReport
-
-    StepResult = dict[str, Any] | None
+StepResult = dict[str, Any] | None
 
 
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")

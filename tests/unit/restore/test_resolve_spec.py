@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,17 +15,11 @@ from drkit.common.config.model import Config
 from drkit.common.errors import ConfigurationError, DrkitError, NoSuchPoint, PreflightFailed, UsageError
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS, PARTIAL, BackupContents, assign_old_nodes
-from drkit.restore.plan.resolve_spec import resolve_rebuild
+from drkit.restore.plan.resolve_spec import ResolvedRebuild, resolve_rebuild
 from drkit.restore.request import RestoreRequest
 from drkit.steps.step_graph import RestorePlan
+from drkit.vault.points.descriptor import SourceEntry
 from tests.support.builders import source
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.restore.plan.resolve_spec import ResolvedRebuild
-    from drkit.vault.points.descriptor import SourceEntry
-
 
 CONTROL_PLANE = {"node-role.kubernetes.io/control-plane": "true"}
 MAIN = "postgres/main-db"

@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import json
 import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -29,18 +30,13 @@ from drkit.common.errors import (
 from drkit.common.progress import PlainReporter
 from drkit.restore.attempt import execute_plan, running_restores
 from drkit.restore.report_output import save_report
-from drkit.restore.restore_report import find_critical_path
+from drkit.restore.restore_report import RestoreReport, find_critical_path
 from drkit.steps import executor, step_graph
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import ConcurrencyGroup, StepAction, StepCall, ready_steps
 from drkit.steps.step_graph import DatabaseDetails, PlannedSource, RestorePlan, Step, StepDetails
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from drkit.restore.restore_report import RestoreReport
-
-    Run = Callable[[StepCall], Mapping[str, Any] | None]
+Run = Callable[[StepCall], Mapping[str, Any] | None]
 
 pytestmark = pytest.mark.usefixtures("isolated_child_processes")
 

@@ -7,7 +7,8 @@ import re
 from dataclasses import replace
 from datetime import timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from xml.etree import ElementTree as ET
 
 import pytest
@@ -19,7 +20,7 @@ from drkit.common.html import GAP_WIDTH, TimeAxis
 from drkit.restore import report_output, restore_report
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import ACTION_CATEGORIES
-from drkit.restore.restore_report import AttemptReport, DurationSample
+from drkit.restore.restore_report import AttemptReport, DurationSample, RestoreReport
 from drkit.service.monitor.status_facts import read_latest_restores
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import ConcurrencyGroup
@@ -27,12 +28,6 @@ from drkit.steps.step_graph import PlannedSource, RestorePlan, Step, StepDetails
 from tests.support import html_checks
 from tests.support.builders import NOON
 from tests.unit.restore.test_cluster_plan import reference
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.restore.restore_report import RestoreReport
-
 
 EVIL = "load <script>alert(1)</script>&\x1b[2J"
 _SECONDS = {"server": 31.0, "pod-load": 42.0, "k3s": 12.0, "datastore": 9.0}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import pytest
 
@@ -11,16 +11,13 @@ from drkit.common import process
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.connection import APPLICATION_NAME
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
+from drkit.sources.postgres.client.sql_session import Row, SqlSession
 from drkit.sources.postgres.restore import load_and_verify
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import rename_staging, staging_name
 from drkit.sources.postgres.restore.target_database import TargetDatabase
 from tests.support.builders import source
-
-if TYPE_CHECKING:
-    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-    from drkit.sources.postgres.client.sql_session import Row, SqlSession
-    from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
-
 
 SHOP = "shop"
 STAGING = staging_name(SHOP)

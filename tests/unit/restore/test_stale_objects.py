@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from drkit.cluster.kube.api import perform_operation
+from drkit.cluster.kube.api import Object, Resource, perform_operation
 from drkit.cluster.kube.client import connect
 from drkit.common.errors import RestoreFailed
 from drkit.sources.k3s.restore import cluster_api, stale_objects
@@ -17,12 +18,6 @@ from drkit.sources.k3s.restore.stale_objects import CleanupRequest, plan_cleanup
 from drkit.sources.objects.restore.suspend_workloads import SUSPENDED_ANNOTATION
 from drkit.sources.volumes.volume_claims import UncoveredVolume
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit.cluster.kube.api import Object, Resource
-
 
 OLD, NEW = "2026-03-01T10:00:00Z", "2026-03-01T12:00:00Z"
 REQUEST = CleanupRequest("restore-1", datetime(2026, 3, 1, 11, tzinfo=UTC))

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import base64
 import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drkit.cluster.kube.api import Object
 from drkit.sources.objects.restore import suspend_workloads
 from drkit.sources.objects.restore.suspend_workloads import (
     DatabaseReferences,
     find_database_clients,
     find_database_references,
 )
-
-if TYPE_CHECKING:
-    from drkit.cluster.kube.api import Object
-
 
 _WORDS = st.text(st.characters(codec="ascii", categories=["L"]), min_size=1, max_size=5)
 _LABELS = st.dictionaries(_WORDS, _WORDS, max_size=3)

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from drkit.service.cronjobs.cronjob_plan import COMPONENTS
-from drkit.service.cronjobs.kustomize import render_tree
+from drkit.service.cronjobs.kustomize import KustomizeTree, render_tree
 from drkit.setup.checks import cluster_checks
 from drkit.setup.checks.cluster_checks import ApiPermission
 from tests.support.kube.api_permissions import covers
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, config, granted_permissions, objects, of_kind
 from tests.unit.cluster.test_rbac import PROXIES
-
-if TYPE_CHECKING:
-    from drkit.service.cronjobs.kustomize import KustomizeTree
-
 
 READ_VERBS = {"get", "list", "watch"}
 

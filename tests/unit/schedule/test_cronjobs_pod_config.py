@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 import yaml
@@ -14,9 +14,6 @@ from drkit.service.cronjobs.cronjob_config import SECRETS_DIR
 from drkit.service.cronjobs.kustomize import render_tree
 from drkit.service.schedule.jobs import configured_jobs, find_job
 from tests.support.schedule.cronjobs_tree import ALL_JOBS, COMMITTED, OVERLAYS, config, config_document, of_kind
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_no_secret_or_secret_location_is_rendered(tmp_path: Path) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
@@ -15,9 +16,6 @@ from drkit.common.config.loader import load_config
 from drkit.service.cronjobs.kustomize import render_tree
 from drkit.service.schedule.jobs import configured_jobs
 from tests.support.schedule.cronjobs_tree import config, config_document, granted_permissions, of_kind
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def _target_vaults(document: dict[str, Any]) -> dict[str, str]:

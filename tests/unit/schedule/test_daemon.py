@@ -8,30 +8,24 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from drkit.common.errors import SchedulerLocked
-from drkit.service.monitor.job_events import JobHealth, JobOutcome
+from drkit.service.monitor.job_events import JobEvent, JobHealth, JobOutcome
 from drkit.service.schedule.daemon import Daemon
-from drkit.service.schedule.job_runner import JobRunner
+from drkit.service.schedule.job_runner import JobRunner, SchedulerContext
 from tests.support import ROOT
 from tests.support.resource_usage import current_usage
 from tests.support.schedule.scheduler_harness import BEGIN, SchedulerHarness, job
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.service.monitor.job_events import JobEvent
-    from drkit.service.schedule.job_runner import SchedulerContext
-
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -11,10 +11,6 @@ from drkit.cli.main import app
 from drkit.common.config.loader import load_config
 from drkit.common.errors import ConfigurationError
 from drkit.service.schedule.jobs import CLUSTER_RESOURCE, ScheduledJob, configured_jobs
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 VAULTS = """\
 vaults:

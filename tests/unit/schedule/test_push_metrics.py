@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from pydantic import ValidationError
@@ -15,9 +15,6 @@ from drkit.service.schedule import daemon
 from drkit.service.schedule.job_process import MetricsPublisher, metrics_arguments
 from tests.support.schedule.scheduler_harness import PROGRAM, RecordingLog
 from tests.unit.monitor.test_notify import event
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def _config(directory: Path, **metrics: str) -> Config:

@@ -10,13 +10,10 @@ from __future__ import annotations
 import itertools
 import struct
 from array import array
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
+from typing import Protocol
 
 _MAGIC = 0xED0CDAED
 _VERSION = 2

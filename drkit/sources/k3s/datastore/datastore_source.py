@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import SourceFailed
 from drkit.common.process import DeadlineExceeded
-from drkit.sources.k3s.datastore.detect import DatastoreType, detect_datastore, inspect_server
+from drkit.sources.k3s.datastore.detect import DatastoreType, ServerInspection, detect_datastore, inspect_server
 from drkit.sources.k3s.datastore.embedded_datastores import NOT_HEALTHY, copy_sqlite, is_busy, snapshot_embedded_etcd
 from drkit.sources.k3s.datastore.external_datastores import dump_postgresql, snapshot_external_etcd
-from drkit.steps.source import AnnotatedStream
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.sources.k3s.datastore.detect import ServerInspection
-    from drkit.steps.source import SourceStream
-
+from drkit.steps.source import AnnotatedStream, SourceStream
 
 ELECTION_SECONDS = 30.0
 """How long etcd may be without a leader: an election takes a few seconds, more on a machine that is busy."""

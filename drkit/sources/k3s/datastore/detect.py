@@ -5,18 +5,14 @@ from __future__ import annotations
 import hashlib
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
+from drkit.cluster.k3s import K3sSettings
 from drkit.cluster.nodes.k3s_settings import read_k3s_settings, read_output
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed
 from drkit.common.redaction import register_secret
-
-if TYPE_CHECKING:
-    from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.node import Node
-
 
 _EXISTS_SCRIPT = 'for path; do if [ -e "$path" ]; then echo yes; else echo no; fi; done; k3s --version'
 _BOOTSTRAP_DIGITS = 12

@@ -9,28 +9,21 @@ import os
 import re
 import select
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from drkit.cluster.k3s import API_PORT
+from drkit.cluster.k3s import API_PORT, K3sSettings
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import SourceFailed, VerificationFailed
 from drkit.common.sqlite_sandbox import query_sqlite
-from drkit.common.streams import PipeReader, TeeReader, filter_output
+from drkit.common.streams import FilteredStream, PipeReader, Prepared, ProcessOutput, TeeReader, Write, filter_output
 from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.datastore import etcd_snapshot
-from drkit.sources.k3s.datastore.detect import require_bootstrap_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.streams import FilteredStream, Prepared, ProcessOutput, Write
-    from drkit.sources.k3s.datastore.bbolt import DatabaseInput
-    from drkit.sources.k3s.datastore.detect import ServerInspection
-
+from drkit.sources.k3s.datastore.bbolt import DatabaseInput
+from drkit.sources.k3s.datastore.detect import ServerInspection, require_bootstrap_key
 
 _SNAPSHOT_SECONDS = 600.0
 """Long enough for k3s to write a few gigabytes at low priority."""

@@ -8,17 +8,13 @@ from __future__ import annotations
 
 import hashlib
 from array import array
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.common.errors import VerificationFailed
 from drkit.sources.k3s.datastore import bbolt
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.sources.k3s.datastore.bbolt import DatabaseInput
-
+from drkit.sources.k3s.datastore.bbolt import DatabaseInput
 
 BOOTSTRAP = b"/bootstrap/"
 _TRAILER_BYTES = 32

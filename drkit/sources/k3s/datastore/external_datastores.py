@@ -11,32 +11,24 @@ import http.client
 import json
 import socket
 import ssl
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import ConfigurationError, SourceFailed
 from drkit.common.process import tail
-from drkit.common.streams import background_stream, memory_file
-from drkit.sources.k3s.datastore.detect import require_bootstrap_key
+from drkit.common.streams import FilteredStream, background_stream, memory_file
+from drkit.sources.k3s.datastore.detect import ServerInspection, require_bootstrap_key
 from drkit.sources.k3s.datastore.embedded_datastores import copy_etcd_snapshot
 from drkit.sources.postgres import system_catalog
-from drkit.sources.postgres.client.connection import parse_dsn
+from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.sources.postgres.dsn_databases import DatabaseSource
-from drkit.steps.source import AnnotatedStream
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.streams import FilteredStream
-    from drkit.sources.k3s.datastore.detect import ServerInspection
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.steps.source import SourceStream
-
+from drkit.steps.source import AnnotatedStream, SourceStream
 
 _ETCD_TIMEOUT_SECONDS = 30.0
 _MAX_LINE_BYTES = 16 * 1024 * 1024

@@ -9,40 +9,43 @@ import json
 import shlex
 import threading
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import KW_ONLY, dataclass, replace
 from datetime import datetime
 from functools import partial
 from operator import not_
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster import lease
 from drkit.cluster.k3s import api_port
 from drkit.cluster.kube import api_errors, fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served, list_items, patch_if_exists, perform_operation
-from drkit.cluster.kube.client import connect
+from drkit.cluster.kube.api import (
+    KubeApi,
+    Object,
+    Resource,
+    get_if_exists,
+    list_if_served,
+    list_items,
+    patch_if_exists,
+    perform_operation,
+)
+from drkit.cluster.kube.client import HttpApi, connect
+from drkit.cluster.kube.kubeconfig import ApiAccess
 from drkit.cluster.kube.transport import BULK_LIMITS, FAIL_FAST_LIMITS
 from drkit.cluster.nodes.inventory import is_port_open
+from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.text_format import join_host_port, join_truncated, printable
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.sources.k3s.restore import install_k3s, stale_objects
+from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
 from drkit.sources.objects.restore.readiness import PollBackoff
 from drkit.sources.objects.restore.suspend_workloads import is_deployment_replica_set, resume_patch, unannotate_patch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from contextlib import ExitStack
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.cluster.kube.client import HttpApi
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.cluster.nodes.node import Node
-    from drkit.sources.k3s.restore.stale_objects import CleanupPlan, CleanupRequest, ObjectsByKind
-    from drkit.steps.executor import StepAction, StepCall
-    from drkit.steps.step_graph import RestorePlan
-
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import RestorePlan
 
 _CLEANUP_ROUNDS: Final = 5
 _NO_NETWORK: Final = "container runtime network not ready"

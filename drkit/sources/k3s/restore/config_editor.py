@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from io import BytesIO
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ruamel.yaml import YAML
 
 from drkit.cluster import k3s
 from drkit.sources.k3s.file_archive import NodeFile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
 
 LIST_SETTINGS = frozenset(
     {

@@ -10,28 +10,23 @@ import hashlib
 import json
 import os
 import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.cluster import k3s
 from drkit.cluster.k3s import BINARY
 from drkit.cluster.kube import fields, kubeconfig
+from drkit.cluster.kube.kubeconfig import ApiAccess
+from drkit.cluster.nodes.node import Node
 from drkit.common import process, tar
+from drkit.common.config.sections import K3sInstallation
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.process import DeadlineExceeded
 from drkit.common.redaction import register_secret
 from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.node_replacement import KERNEL_PARAMETERS_PATH
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from drkit.cluster.kube.kubeconfig import ApiAccess
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.sections import K3sInstallation
-    from drkit.sources.k3s.restore.rewrite_config import NodeSetup
-    from drkit.steps.step_graph import Role
-
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup
+from drkit.steps.step_graph import Role
 
 MARKER_PATH = "/etc/drkit/restore.json"
 """Records which restore owns the machine: ``{"restore": "<id>"}``."""

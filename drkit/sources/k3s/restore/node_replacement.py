@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster import k3s
 from drkit.cluster.addons import OWNED_MANIFEST_PREFIX
@@ -14,13 +15,8 @@ from drkit.common.redaction import register_secret
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.datastore.detect import bootstrap_key_for
 from drkit.sources.k3s.file_archive import NodeFile
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
-    from drkit.steps.step_graph import Role
-
+from drkit.sources.k3s.restore.config_editor import K3sConfigEditor
+from drkit.steps.step_graph import Role
 
 PACKAGED_MANIFESTS = frozenset(
     f"{name}.yaml"

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster import k3s
 from drkit.cluster.kube.api import list_items
 from drkit.common.errors import RestoreFailed
 from drkit.common.text_format import join_host_port
-from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
+from drkit.restore.context import RestoreContext, database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.extract_files import output_name
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import MANIFESTS, SERVER
 from drkit.sources.k3s import referenced_files
 from drkit.sources.k3s.datastore.detect import DatastoreType
-from drkit.sources.k3s.file_archive import read_node_files
+from drkit.sources.k3s.file_archive import NodeFile, read_node_files
 from drkit.sources.k3s.restore import cluster_api, install_k3s, stale_objects
+from drkit.sources.k3s.restore.cluster_api import AdminApi
 from drkit.sources.k3s.restore.node_replacement import (
     SKIP_FILE_CONTENT,
+    NewNode,
     OldNode,
     RebuildSettings,
     find_cluster_token,
@@ -36,27 +39,14 @@ from drkit.sources.k3s.restore.restore_datastore import (
     start_all_components,
     start_api_only,
 )
-from drkit.sources.k3s.restore.rewrite_config import rewrite_node_config
-from drkit.sources.k3s.restore.server_access import node_successors, planned_nodes
+from drkit.sources.k3s.restore.rewrite_config import NodeSetup, rewrite_node_config
+from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors, planned_nodes
 from drkit.sources.postgres.restore import cnpg_recreate
-from drkit.steps.executor import StepAction
-from drkit.steps.step_graph import NodeDetails, PendingDataDetails
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.step_graph import NodeDetails, PendingDataDetails, RestorePlan
 from drkit.vault.points.archive_reader import TOPOLOGY, open_checked, read_topology
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.k3s.file_archive import NodeFile
-    from drkit.sources.k3s.restore.cluster_api import AdminApi
-    from drkit.sources.k3s.restore.node_replacement import NewNode
-    from drkit.sources.k3s.restore.rewrite_config import NodeSetup
-    from drkit.sources.k3s.restore.server_access import TargetMachines
-    from drkit.steps.executor import StepCall
-    from drkit.steps.step_graph import RestorePlan
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 NODE_READY_SECONDS = 600.0
 """Includes the time to pull the images of the network plugin."""

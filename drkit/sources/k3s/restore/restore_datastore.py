@@ -14,9 +14,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING
 
 from drkit.cluster import k3s
+from drkit.cluster.k3s import K3sSettings
+from drkit.cluster.nodes.node import Node
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, WrongKey
 from drkit.common.text_format import join_host_port
 from drkit.sources.k3s.datastore.external_datastores import tunnel_to_postgresql
@@ -29,13 +30,8 @@ from drkit.sources.postgres.restore.staging_database import database_exists
 from drkit.sources.postgres.restore.target_database import database_session, maintenance_session
 from drkit.sources.postgres.system_catalog import server_major
 from drkit.vault.points.archive_reader import open_checked, open_stored_dump
-
-if TYPE_CHECKING:
-    from drkit.cluster.k3s import K3sSettings
-    from drkit.cluster.nodes.node import Node
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 DONE_STAMP = "/etc/drkit/restore-datastore"
 """Written once the datastore is restored: ``<restore id> <SHA-256>``, then the address of an external one."""

@@ -7,27 +7,25 @@ datastore/backup-restore).
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from drkit.cluster import k3s
 from drkit.common.text_format import join_host_port
+from drkit.sources.k3s.file_archive import NodeFile
 from drkit.sources.k3s.restore.config_editor import K3sConfigEditor, as_list
 from drkit.sources.k3s.restore.node_replacement import (
+    NewNode,
+    OldNode,
+    RebuildSettings,
     address_replacer,
     describe_skipped_files,
     inherited_files,
     ip_family,
     is_stale_token,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from drkit.sources.k3s.file_archive import NodeFile
-    from drkit.sources.k3s.restore.node_replacement import NewNode, OldNode, RebuildSettings
-
 
 _SECRET_KEYS = frozenset(
     {"token", "agent-token", "datastore-endpoint", "vpn-auth", "etcd-s3-access-key", "etcd-s3-secret-key"}

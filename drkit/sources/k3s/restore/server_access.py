@@ -7,30 +7,25 @@ keys, and its name at the provider, which is also its node name in the new clust
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from drkit.cluster.nodes.inventory import connect_node
+from drkit.cluster.nodes.node import Node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
+from drkit.common.config.model import Config
 from drkit.common.config.sections import SshConfig
 from drkit.common.errors import ConfigurationError
 from drkit.common.state import workspace
 from drkit.providers.provider import SSH_PORT, ProvisionedServer
 from drkit.restore.plan import cluster_plan
 from drkit.sources.k3s.restore.node_replacement import NewNode
-from drkit.steps.step_graph import NodeDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.cluster.nodes.node import Node
-    from drkit.common.config.model import Config
-    from drkit.steps.executor import StepCall
-    from drkit.steps.step_graph import RestorePlan
-
+from drkit.steps.executor import StepCall
+from drkit.steps.step_graph import NodeDetails, RestorePlan
 
 _KEYGEN_SECONDS = 30.0
 _ROOT = "root"

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import copy
 import json
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Operation, Resource
+from drkit.cluster.kube.api import Object, Operation, Resource
 from drkit.sources.objects.restorable import RESTORE_RECORD, provisioner, strip_generated_fields, unbind_claim
 from drkit.sources.objects.restore.suspend_workloads import (
     controller_identity,
@@ -27,13 +28,8 @@ from drkit.sources.objects.restore.suspend_workloads import (
 )
 from drkit.sources.volumes.volume_claims import Claim, UncoveredVolume, affinity_hosts, find_uncovered_volumes
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from drkit.cluster.kube.api import Object
-
-    ObjectsByKind = Mapping[Resource, list[Object]]
-    """The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
+ObjectsByKind = Mapping[Resource, list[Object]]
+"""The objects of each of ``CLEANUP_KINDS``; empty for kinds that the API does not serve."""
 
 
 def _resource(group: str, version: str, plural: str, kind: str, *, namespaced: bool = True) -> Resource:

@@ -7,29 +7,31 @@ others; all failures are reported at the end.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from drkit.cluster.kube.api import KubeApi, Object
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS
 from drkit.sources.objects.apply_order import ApplyPhase, backend_namespaces, can_be_operator
 from drkit.sources.objects.restore import apply_object, owners, readiness
-from drkit.sources.objects.restore.apply_object import ApplyAction, ApplyRejected, LiveObjectIndex, ObjectApplier
+from drkit.sources.objects.restore.apply_object import (
+    ApplyAction,
+    ApplyRejected,
+    ApplyResult,
+    LiveObjectIndex,
+    ObjectApplier,
+)
+from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
 from drkit.sources.objects.restore.readiness import PollBackoff
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.sources.objects.restore.apply_object import ApplyResult
-    from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
-
-    Transform = Callable[[Object], Object | None]
-    Progress = Callable[[int, int], None]
-    ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
+Transform = Callable[[Object], Object | None]
+Progress = Callable[[int, int], None]
+ApplyEntry = Callable[[ObjectEntry], ApplyResult | None]
 
 
 STALL_SECONDS: Final = 60.0

@@ -10,26 +10,20 @@ import copy
 import hashlib
 import json
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.cluster.kube import api_errors, fields
-from drkit.cluster.kube.api import FIELD_MANAGER, get_if_exists, list_if_served
+from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
 from drkit.common import process
 from drkit.common.errors import KubeRefused
 from drkit.sources.objects import restorable
 from drkit.sources.objects.restorable import desired_state, strip_generated_fields
-from drkit.sources.objects.restore.object_selection import managed_reason
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry
-
+from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, managed_reason
 
 _DELETE_SECONDS: Final = 30.0
 _POLL_SECONDS: Final = 0.2

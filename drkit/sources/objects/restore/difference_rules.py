@@ -7,10 +7,12 @@ is stripped by mistake is reported.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common.text_format import printable
 from drkit.sources.objects.restorable import (
     is_account_token,
@@ -20,12 +22,6 @@ from drkit.sources.objects.restorable import (
     was_set_by_client,
 )
 from drkit.sources.objects.restore.apply_object import has_controller_status
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
-
-    from drkit.cluster.kube.api import Object, Resource
-
 
 _POD_COUNTS: Final = {
     ("apps", "Deployment"): ("replicas", "updatedReplicas"),

@@ -20,14 +20,16 @@ import base64
 import copy
 import io
 import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from datetime import datetime
+from typing import Any, Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, get_if_exists
+from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, get_if_exists
 from drkit.common import safe_yaml
 from drkit.common.errors import TargetNotEmpty
 from drkit.providers.provider import REMOVED, ResourceResult
@@ -35,18 +37,11 @@ from drkit.sources.objects import restorable
 from drkit.sources.objects.restorable import unbind_claim
 from drkit.sources.objects.restore.suspend_workloads import (
     DEFERRED_CONTROLLERS,
+    NamespacedName,
     is_deferred_controller,
     list_containers,
     matches_name,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from datetime import datetime
-
-    from drkit.cluster.kube.api import KubeApi, Object
-    from drkit.sources.objects.restore.suspend_workloads import NamespacedName
-
 
 REHEARSAL_LABEL: Final = "drkit.dev/rehearsal"
 """Holds the restore id. A namespace with this label is deleted when it expires."""
@@ -312,13 +307,10 @@ def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
             yield ResourceResult("namespace", name, REMOVED)
 
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
-    from drkit.cluster.kube.api import Object
-    from drkit.sources.objects.apply_order import TypedObject
+from drkit.sources.objects.apply_order import TypedObject
 
-    NamespaceMap = Mapping[str, str]
+NamespaceMap = Mapping[str, str]
 
 
 def rename_in_objects(objects: Iterable[TypedObject], names: NamespaceMap) -> Iterator[TypedObject]:

@@ -16,23 +16,19 @@ from __future__ import annotations
 
 import difflib
 import json
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object, Resource
 from drkit.common.errors import NoSuchPoint, RestoreFailed, UsageError, VerificationFailed
 from drkit.sources.objects import apply_order, restorable
+from drkit.sources.objects.apply_order import ApplyPhase, TypedObject
 from drkit.sources.objects.restorable import SkipRule, is_packaged_chart
 from drkit.sources.objects.restore.owners import Dependent
 from drkit.sources.objects.spool import Spool, SpooledItem
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.kube.api import Object, Resource
-    from drkit.sources.objects.apply_order import ApplyPhase, TypedObject
-
 
 MANIFESTS_SOURCE: Final = "manifests"
 NO_NAMESPACE: Final = "-"

@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_items
+from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_items
 from drkit.common import process
 from drkit.common.clock import parse_timestamp
+from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.providers import naming
 from drkit.restore.blocked_data import REFUSED_OBJECTS, create_or_omit_cluster, refusal_lookup
-from drkit.restore.context import database_hosts, parse_cluster_name, planned_databases
+from drkit.restore.context import RestoreContext, database_hosts, parse_cluster_name, planned_databases
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import ETCD, MANIFESTS
+from drkit.restore.request import RestoreRequest
 from drkit.restore.restore_report import DIFFERING_OBJECTS
 from drkit.sources.k3s.restore import cluster_api, stale_objects
+from drkit.sources.k3s.restore.cluster_api import AdminApi
 from drkit.sources.k3s.restore.node_steps import NODE_READY_SECONDS
-from drkit.sources.k3s.restore.server_access import node_successors
+from drkit.sources.k3s.restore.server_access import TargetMachines, node_successors
 from drkit.sources.objects import partial_manifests, read_export, restorable
-from drkit.sources.objects.apply_order import ApplyPhase, can_be_operator
+from drkit.sources.objects.apply_order import ApplyPhase, TypedObject, can_be_operator
 from drkit.sources.objects.restore import owners, readiness
-from drkit.sources.objects.restore.apply import ObjectsRefused, apply
+from drkit.sources.objects.restore.apply import ApplySummary, ObjectsRefused, Transform, apply
 from drkit.sources.objects.restore.isolation import (
     RehearsalFilter,
     create_namespaces,
@@ -37,11 +43,14 @@ from drkit.sources.objects.restore.isolation import (
 )
 from drkit.sources.objects.restore.object_selection import (
     MANIFESTS_SOURCE,
+    ObjectEntry,
+    SpooledObjects,
     parse_selector,
     select_objects,
     spool_objects,
 )
 from drkit.sources.objects.restore.object_verification import (
+    ObjectVerification,
     find_missing,
     report_applied,
     report_comparison,
@@ -59,30 +68,12 @@ from drkit.sources.objects.restore.suspend_workloads import (
 )
 from drkit.sources.postgres.restore.cnpg_clone import create_or_clone
 from drkit.sources.postgres.restore.cnpg_spec import APPLIED_AFTER_LOAD, build_replacement
-from drkit.steps.executor import StepAction
+from drkit.sources.volumes.volume_claims import Claim
+from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import DumpDetails, PendingDataDetails, PostgresDetails
 from drkit.vault.points.archive_reader import open_checked
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-    from contextlib import ExitStack
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.common.config.patch_section import ChartPatch, ObjectPatch
-    from drkit.restore.context import RestoreContext
-    from drkit.restore.request import RestoreRequest
-    from drkit.sources.k3s.restore.cluster_api import AdminApi
-    from drkit.sources.k3s.restore.server_access import TargetMachines
-    from drkit.sources.objects.apply_order import TypedObject
-    from drkit.sources.objects.restore.apply import ApplySummary, Transform
-    from drkit.sources.objects.restore.object_selection import ObjectEntry, SpooledObjects
-    from drkit.sources.objects.restore.object_verification import ObjectVerification
-    from drkit.sources.volumes.volume_claims import Claim
-    from drkit.steps.executor import StepCall
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
 _COMPLETE_SECONDS = 60.0
 """How long operators and k3s may take to recreate the objects that they manage."""

@@ -9,18 +9,21 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import DRKIT_LABELS, get_if_exists, list_if_served
+from drkit.cluster.kube.api import DRKIT_LABELS, KubeApi, Object, Resource, get_if_exists, list_if_served
 from drkit.common.errors import KubeRefused
 from drkit.common.text_format import join_truncated
+from drkit.restore.context import RestoreContext
 from drkit.restore.plan.rebuild_spec import MANIFESTS
 from drkit.sources.objects import export, object_diff
 from drkit.sources.objects.export import kind_directory
+from drkit.sources.objects.object_diff import FieldChange, ObjectChange
 from drkit.sources.objects.partial_manifests import unreadable_kinds
 from drkit.sources.objects.restorable import (
     SKIPPED_KINDS,
@@ -30,21 +33,18 @@ from drkit.sources.objects.restorable import (
     is_finished_job,
 )
 from drkit.sources.objects.restore import readiness
+from drkit.sources.objects.restore.apply import ApplySummary, Transform
 from drkit.sources.objects.restore.apply_object import with_type_meta
 from drkit.sources.objects.restore.difference_rules import ObjectPair, explain_difference, find_losses
-from drkit.sources.objects.restore.object_selection import MANIFESTS_SOURCE, managed_reason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.objects.object_diff import FieldChange, ObjectChange
-    from drkit.sources.objects.restore.apply import ApplySummary, Transform
-    from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, SpooledObjects
-    from drkit.steps.executor import StepCall
-    from drkit.vault.points.descriptor import SourceEntry
-
+from drkit.sources.objects.restore.object_selection import (
+    MANIFESTS_SOURCE,
+    K3sComponents,
+    ObjectEntry,
+    SpooledObjects,
+    managed_reason,
+)
+from drkit.steps.executor import StepCall
+from drkit.vault.points.descriptor import SourceEntry
 
 _SHORT_LIVED_KINDS: Final = frozenset(
     {"Pod", "ReplicaSet", "ControllerRevision", "Job", "EndpointSlice", "PersistentVolumeClaim", "Secret"}

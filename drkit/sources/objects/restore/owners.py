@@ -10,19 +10,14 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.cluster.kube import api_errors, fields
-from drkit.cluster.kube.api import get_if_exists
+from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists
 from drkit.common import process
 from drkit.common.errors import KubeRefused
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-
 
 FORMER_OWNERS: Final = "drkit.dev/former-owners"
 """Annotation with the references that a restore removed from a live object, as JSON, while it recreates the owner."""

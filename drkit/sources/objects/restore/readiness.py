@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.kube.api import Discovery, KubeApi, Object, get_if_exists, list_if_served
 from drkit.common import process
-from drkit.sources.objects.restore.object_selection import ADDONS, CHARTS, parse_k3s_components
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from drkit.cluster.kube.api import Discovery, KubeApi, Object
-    from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry
-
+from drkit.sources.objects.restore.object_selection import (
+    ADDONS,
+    CHARTS,
+    K3sComponents,
+    ObjectEntry,
+    parse_k3s_components,
+)
 
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _NAMESPACES: Final = "/api/v1/namespaces"

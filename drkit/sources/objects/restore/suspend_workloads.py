@@ -11,18 +11,14 @@ import base64
 import copy
 import json
 import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
 from drkit.sources.objects.restorable import is_finished_job
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
-
-    from drkit.cluster.kube.api import Object
-    from drkit.sources.volumes.volume_claims import Claim
-
+from drkit.sources.volumes.volume_claims import Claim
 
 SUSPENDED_ANNOTATION: Final = "drkit.dev/suspended"
 _NO_NODE_LABEL: Final = "drkit.dev/suspended"

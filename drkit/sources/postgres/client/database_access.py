@@ -6,30 +6,23 @@
 from __future__ import annotations
 
 import select
-from contextlib import ExitStack, contextmanager, suppress
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from drkit.common import process
-from drkit.common.errors import SourceFailed
+from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import libpq_environment
-from drkit.sources.postgres.client.sql_session import StatementFailed
-from drkit.sources.postgres.load.pg_restore import LocalPgRestore
+from drkit.sources.postgres.client.connection import Dsn, Login, libpq_environment
+from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, StatementFailed, TableScan
+from drkit.sources.postgres.load.pg_restore import LocalPgRestore, PgRestore
 
 if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
-
     import psycopg
-
-    from drkit.common.errors import DrkitError
-    from drkit.sources.postgres.client.connection import Dsn, Login
-    from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, TableScan
-    from drkit.sources.postgres.load.pg_restore import PgRestore
 
 
 CUSTOM_FORMAT = "pg_dump-custom"

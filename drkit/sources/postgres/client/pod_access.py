@@ -10,13 +10,15 @@ from __future__ import annotations
 import os
 import secrets
 import select
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from drkit.cluster.cnpg import CONTAINER
+from drkit.cluster.kube.api import PodExecutor, PodProcess
 from drkit.cluster.kube.pod_exec import terminate_on_eof
-from drkit.common.errors import PreflightFailed, RestoreFailed, SourceFailed
+from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed
 from drkit.sources.postgres.client import sql_session
 from drkit.sources.postgres.client.connection import APPLICATION_NAME, SAFE_SETTINGS, Login
 from drkit.sources.postgres.client.database_access import CUSTOM_FORMAT
@@ -28,14 +30,6 @@ from drkit.sources.postgres.load.pg_restore import (
     pg_restore_command,
 )
 from drkit.sources.postgres.roles import Globals
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from contextlib import AbstractContextManager
-
-    from drkit.cluster.kube.api import PodExecutor, PodProcess
-    from drkit.common.errors import DrkitError
-
 
 _BLOCK = 64 * 1024
 _STDIN_SCRIPT = """size=$1 marker=$2; shift 2

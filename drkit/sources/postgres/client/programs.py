@@ -6,20 +6,15 @@ import functools
 import os
 import pwd
 import re
+import subprocess
 import time
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterable, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.connection import Dsn
-
+from drkit.common.source_details import SourceDetails
+from drkit.sources.postgres.client.connection import Dsn
 
 _BIN_DIR_PATTERNS = (
     "/usr/lib/postgresql/*/bin",

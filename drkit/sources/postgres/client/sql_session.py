@@ -9,17 +9,13 @@ import os
 import re
 import secrets
 from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from drkit.cluster.kube.api import PodProcess
 from drkit.common.disclosure.sql_text import public_messages, public_reason
 from drkit.common.errors import SourceFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from drkit.cluster.kube.api import PodProcess
-
 
 Row = tuple[Any, ...]
 

@@ -5,20 +5,14 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import extensions
-from drkit.sources.postgres.client.sql_session import split_identifiers
-from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, for_newer_servers
+from drkit.sources.postgres.client.sql_session import SqlSession, split_identifiers
+from drkit.sources.postgres.dump_format import POST_DATA, TABLE_DATA, Toc, TocEntry, for_newer_servers
 from drkit.sources.postgres.load import background_jobs
 from drkit.sources.postgres.load.refused_rows import allow_nulls_statement
 from drkit.sources.postgres.source_settings import PARSER_SETTINGS, owner_settings, set_statement
-
-if TYPE_CHECKING:
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-
 
 _EVALUATING = ("INDEX", "CONSTRAINT", "CHECK CONSTRAINT", "MATERIALIZED VIEW DATA")
 _WITH_EXPRESSIONS = (

@@ -8,16 +8,10 @@ write to a table stays empty.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from drkit.sources.postgres.client.sql_session import quote_literal
-from drkit.sources.postgres.dump_format import TABLE_DATA
-
-if TYPE_CHECKING:
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-
+from drkit.common.source_details import SourceDetails
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_literal
+from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry
 
 _SUSPEND_LOGIN_TRIGGERS = b"""
 do $$ begin

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Container, Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
-    from drkit.sources.postgres.dump_format import TocEntry
-
+from drkit.sources.postgres.dump_format import TocEntry
 
 ROUTINES = ("FUNCTION", "PROCEDURE")
 

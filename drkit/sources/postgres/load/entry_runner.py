@@ -11,26 +11,17 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from drkit.sources.postgres.client.connection import Login
-from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, quote_identifier
-from drkit.sources.postgres.dump_format import DATA, TABLE_DATA
+from drkit.sources.postgres.client.sql_session import ManagedSession, QueryResult, SqlSession, quote_identifier
+from drkit.sources.postgres.dump_format import DATA, TABLE_DATA, Toc, TocEntry
 from drkit.sources.postgres.load import entry_code, pg_restore
-from drkit.sources.postgres.load.load_role import create_load_role
+from drkit.sources.postgres.load.load_role import LoadRole, create_load_role
+from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-    from drkit.sources.postgres.load.load_role import LoadRole
-    from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
-
 
 LogIn = Callable[[Login], tuple[pg_restore.PgRestore, ManagedSession] | None]
 """Connects to the database as another user. Returns ``None`` if the server admits no new roles."""

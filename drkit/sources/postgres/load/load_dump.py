@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from drkit.common.disclosure.sql_text import public_statement
+from drkit.common.source_details import SourceDetails
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import extensions
-from drkit.sources.postgres.client.sql_session import quote_identifier, split_identifiers, try_statement
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, split_identifiers, try_statement
 from drkit.sources.postgres.dump_format import (
     DATA,
     GENERATED_VALUES,
@@ -23,6 +24,7 @@ from drkit.sources.postgres.dump_format import (
     PRE_DATA,
     SEQUENCE_SET,
     TABLE_DATA,
+    TocEntry,
     split_expressions,
     statement_entry,
 )
@@ -35,6 +37,7 @@ from drkit.sources.postgres.load.entry_runner import (
     needs_load_role,
     open_restricted_runner,
 )
+from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
 from drkit.sources.postgres.load.refused_rows import (
     NOT_VALID,
     RowObstacle,
@@ -46,15 +49,6 @@ from drkit.sources.postgres.load.refused_rows import (
 from drkit.sources.postgres.load.schema_privileges import SchemaPrivileges
 from drkit.sources.postgres.roles import split_statements
 from drkit.sources.postgres.system_catalog import count_free_connections
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import TocEntry
-    from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
-
 
 _PRIVILEGES = ("ACL", "DEFAULT ACL")
 """Restored last, because an owner may have revoked their own."""

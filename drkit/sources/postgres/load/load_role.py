@@ -8,22 +8,22 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import RestoreFailed
 from drkit.common.redaction import register_secret
 from drkit.sources.postgres.client.connection import Login
-from drkit.sources.postgres.client.sql_session import StatementFailed, quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.client.sql_session import (
+    SqlSession,
+    StatementFailed,
+    quote_identifier,
+    quote_literal,
+    try_statement,
+)
 from drkit.sources.postgres.roles import scram_verifier
 from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 ROLE_PREFIX = "drkit_load_"
 _SCRAM_ITERATIONS = 4096

@@ -12,34 +12,30 @@ import os
 import re
 import secrets
 import subprocess
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol
+from pathlib import Path
+from typing import Protocol
 
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import RestoreFailed
 from drkit.common.streams import new_memory_file, widen_pipe, write_all
 from drkit.sources.postgres.client import sql_session
-from drkit.sources.postgres.client.connection import UNDO_DATABASE_ROLE, libpq_environment
+from drkit.sources.postgres.client.connection import UNDO_DATABASE_ROLE, Dsn, libpq_environment
 from drkit.sources.postgres.dump_format import (
     TABLE_DATA,
     DumpReader,
     InvalidDump,
+    Toc,
+    TocEntry,
     barrier_entry,
     file_blocks,
     statement_entry,
 )
 from drkit.sources.postgres.source_settings import NEUTRAL_SETTINGS, set_statement
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-
 
 SESSION_OPTIONS = (
     "-c max_parallel_maintenance_workers=2 -c statement_timeout=0 -c lock_timeout=0"

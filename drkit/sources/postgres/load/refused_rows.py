@@ -8,21 +8,15 @@ afterwards. If the rows are still refused, they are loaded in ever smaller batch
 from __future__ import annotations
 
 import re
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit.sources.postgres import dump_format
-from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.dump_format import Toc, TocEntry
 from drkit.sources.postgres.load import pg_restore
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-    from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
-
+from drkit.sources.postgres.load.pg_restore import PgRestore, RestoreError, StoredDump
 
 NOT_VALID = "(added as NOT VALID)"
 _END_MARKER = b"\\."

@@ -7,20 +7,15 @@ exist, although the target's may have been dropped, recreated or prepared by an 
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal, try_statement
+from drkit.common.source_details import SourceDetails
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal, try_statement
+from drkit.sources.postgres.dump_format import Toc
 from drkit.sources.postgres.extensions import installed_versions
 from drkit.sources.postgres.load.load_role import ROLE_PREFIX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import SqlSession
-    from drkit.sources.postgres.dump_format import Toc
-
 
 Schemas = dict[str, dict[str, Any]]
 """By name: the ``owner``, and that role's ``grants`` to others as ``[role, privilege]``. PUBLIC has no name."""

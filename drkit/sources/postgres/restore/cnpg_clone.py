@@ -10,34 +10,28 @@ from __future__ import annotations
 import base64
 import os
 import shlex
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from drkit.cluster.cnpg import CONTAINER
+from drkit.cluster.cnpg import CONTAINER, PostgresCluster
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import get_if_exists, list_if_served
+from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
 from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.restore.context import RestoreContext
 from drkit.restore.plan import cluster_plan
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.restore import cnpg_recreate, database_plan
+from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
+from drkit.steps.executor import StepAction, StepCall
 from drkit.steps.step_graph import RolesDetails
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.cluster.cnpg import PostgresCluster
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.postgres.restore.cnpg_spec import ReplacementCluster
-    from drkit.steps.executor import StepAction, StepCall
-
 
 _EXTERNAL_CLUSTER = "drkit-recovered"
 _START_SECONDS = 600.0

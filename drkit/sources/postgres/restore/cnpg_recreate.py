@@ -13,29 +13,23 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 from drkit.cluster import cnpg
-from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster
+from drkit.cluster.cnpg import CLUSTER_LABEL, PostgresCluster, PostgresInstance
 from drkit.cluster.kube import fields
-from drkit.cluster.kube.api import Operation, get_if_exists, list_items, perform_operation
+from drkit.cluster.kube.api import KubeApi, Object, Operation, Resource, get_if_exists, list_items, perform_operation
 from drkit.common import process
 from drkit.common.errors import KubeRefused, KubeUnreachable, RestoreFailed
+from drkit.common.source_details import SourceDetails
 from drkit.sources.k3s.restore.stale_objects import CLAIMS, CLUSTERS, CONFIG_MAPS, PODS, SECRETS, VOLUMES
 from drkit.sources.objects.restore.owners import FORMER_OWNERS
 from drkit.sources.postgres.restore.cnpg_spec import RESTORE_ID_ANNOTATION, ReplacementCluster, build_replacement
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-
-    from drkit.cluster.cnpg import PostgresInstance
-    from drkit.cluster.kube.api import KubeApi, Object, Resource
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.volumes.volume_claims import Claim
-
+from drkit.sources.volumes.volume_claims import Claim
 
 PRIMARY_TIMEOUT_SECONDS = 900.0
 """Includes the time to pull the PostgreSQL image."""

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from drkit.cluster.cnpg import volume_bytes
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import Object
+from drkit.common.source_details import SourceDetails
 from drkit.sources.objects.restorable import strip_generated_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from drkit.cluster.kube.api import Object
-    from drkit.common.source_details import SourceDetails
-
 
 RESTORE_ID_ANNOTATION: Final = "drkit.dev/restore"
 APPLIED_AFTER_LOAD: Final = frozenset(

@@ -2,44 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, PreflightFailed, TargetNotEmpty
 from drkit.common.redaction import mask
 from drkit.restore.blocked_data import unless_cluster_omitted
-from drkit.restore.context import parse_cluster_name
+from drkit.restore.context import RestoreContext, parse_cluster_name
 from drkit.restore.plan.cluster_plan import CONCURRENCY_GROUPS, PARALLEL_LOADS, POD_PREFIX
 from drkit.restore.restore_report import COMPARED, ROW_COUNTS, TABLE_CHECKSUMS
+from drkit.sources.k3s.restore.cluster_api import AdminApi
+from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit.sources.postgres.load.load_dump import RefusedObject
 from drkit.sources.postgres.restore import database_plan, load_and_verify, target_database
 from drkit.sources.postgres.restore.cnpg_clone import unless_cloned
 from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.staging_database import application_name
 from drkit.sources.postgres.restore.target_database import PrimaryDestination, TargetDatabase
 from drkit.steps import restore_journal as journal
-from drkit.steps.executor import StepAction
-from drkit.steps.step_graph import DatabaseDetails, RolesDetails
+from drkit.steps.executor import StepAction, StepCall
+from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.step_graph import DatabaseDetails, RestorePlan, RolesDetails, Step
 from drkit.vault.points.archive_reader import read_globals
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.vault import Vault
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from drkit.common.config.model import Config
-    from drkit.restore.context import RestoreContext
-    from drkit.sources.k3s.restore.cluster_api import AdminApi
-    from drkit.sources.postgres.client.connection import Dsn
-    from drkit.sources.postgres.load.load_dump import RefusedObject
-    from drkit.steps.executor import StepCall
-    from drkit.steps.restore_journal import RestoreHistory
-    from drkit.steps.step_graph import RestorePlan, Step
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.vault import Vault
-
-    StepFunction = Callable[[StepCall], Mapping[str, Any] | None]
+StepFunction = Callable[[StepCall], Mapping[str, Any] | None]
 
 
 class DatabaseRestore:

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 
 from drkit.common.errors import PreflightFailed
 from drkit.steps.step_graph import DatabaseDetails, PlannedSource, RestorePlan, RolesDetails, Step
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
-
-    from drkit.vault.points.descriptor import SourceEntry
-    from drkit.vault.points.selection import RecoverySet, SelectedSource
-
+from drkit.vault.points.descriptor import SourceEntry
+from drkit.vault.points.selection import RecoverySet, SelectedSource
 
 ROLES = "roles"
 CREATE = "create"

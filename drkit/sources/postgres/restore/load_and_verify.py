@@ -5,20 +5,25 @@ Every step is idempotent. After a failover it is retried on the new primary a li
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import process
 from drkit.common.errors import RestoreFailed, TargetNotEmpty, VerificationFailed
+from drkit.common.progress import Task
 from drkit.common.text_format import first_lines
 from drkit.sources.postgres import fingerprints, roles, system_catalog
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.client.sql_session import (
     INVALID_PARAMETER_VALUE,
     UNTRANSLATABLE_CHARACTER,
     WRONG_OBJECT_TYPE,
+    ManagedSession,
+    SqlSession,
     StatementFailed,
     quote_identifier,
     quote_literal,
@@ -44,6 +49,7 @@ from drkit.sources.postgres.restore.staging_database import (
 )
 from drkit.sources.postgres.restore.target_database import (
     MAX_LISTED_OBJECTS,
+    TargetDatabase,
     database_session,
     fetch_one,
     log_in,
@@ -54,17 +60,7 @@ from drkit.sources.postgres.restore.target_database import (
 )
 from drkit.sources.postgres.source_settings import owner_settings, set_statement
 from drkit.vault.points.archive_reader import open_stored_dump
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.common.progress import Task
-    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-    from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession
-    from drkit.sources.postgres.restore.target_database import TargetDatabase
-    from drkit.vault.vault import Vault
-
+from drkit.vault.vault import Vault
 
 _LOCK_KEY = 0x64726B6974
 """The key of the advisory lock under which a database is restored: ``drkit`` in ASCII."""

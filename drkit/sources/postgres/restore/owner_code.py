@@ -11,18 +11,12 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed
-from drkit.sources.postgres.client.sql_session import quote_identifier, quote_literal
+from drkit.sources.postgres.client.sql_session import SqlSession, quote_identifier, quote_literal
 from drkit.sources.postgres.source_settings import set_statement
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 _USER_SCHEMA = "nspname !~ '^pg_' and nspname <> 'information_schema'"
 _NAME = re.compile(r"""'[^']*'|(?:"((?:[^"]|"")+)"|([\w$]+))(\s*\.)?""")

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import BinaryIO, cast
 
 from pydantic import TypeAdapter
 
@@ -22,33 +23,26 @@ from drkit.common import process, state
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import CnpgDatabase, source_matches, source_names
 from drkit.common.errors import DrkitError, NoSuchPoint, RestoreFailed
-from drkit.restore.request import LATEST
+from drkit.common.source_details import SourceDetails
+from drkit.restore.request import LATEST, RestoreRequest
 from drkit.sources.postgres import final_backup
 from drkit.sources.postgres.client.connection import libpq_environment
 from drkit.sources.postgres.client.database_access import LocalDumpProcess, NetworkDatabase
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.dsn_databases import open_dump
+from drkit.sources.postgres.scratch.server import ScratchServer
 from drkit.sources.postgres.wal import wal_archive
+from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
 from drkit.sources.postgres.wal.wal_archiver import WalSpool, run_or_request
 from drkit.sources.postgres.wal.wal_maintenance import MAX_LAG_SECONDS, streams_with_source
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.steps import restore_journal as journal
 from drkit.vault.points import archive_names
+from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.descriptor import OK, Descriptor, SourceEntry, Summary
 from drkit.vault.points.point import Point
 from drkit.vault.points.selection import matches_selector
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from typing import BinaryIO
-
-    from drkit.common.source_details import SourceDetails
-    from drkit.restore.request import RestoreRequest
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalListing, WalRecord
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.vault import ArchiveInput, Vault
-
+from drkit.vault.vault import ArchiveInput, Vault
 
 RECOVERED = "(recovered)"
 """The vault of recovered sources. No configured vault can have this name."""

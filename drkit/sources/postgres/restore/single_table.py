@@ -11,28 +11,21 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import PreflightFailed, TargetNotEmpty, UsageError
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres.client.programs import client_major
 from drkit.sources.postgres.client.sql_session import TableScan, quote_identifier, quote_literal, split_identifiers
-from drkit.sources.postgres.dump_format import TABLE_DATA, list_items
+from drkit.sources.postgres.dump_format import TABLE_DATA, Toc, TocEntry, list_items
+from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
 from drkit.sources.postgres.restore.owner_code import choose_role, restricted_script
-from drkit.sources.postgres.restore.target_database import current_server, database_session, fetch_one
+from drkit.sources.postgres.restore.target_database import TargetDatabase, current_server, database_session, fetch_one
 from drkit.sources.postgres.source_settings import owner_settings
 from drkit.sources.postgres.system_catalog import server_major
 from drkit.vault.points.archive_reader import open_stored_dump
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from drkit.sources.postgres.dump_format import Toc, TocEntry
-    from drkit.sources.postgres.restore.load_and_verify import DumpOrigin
-    from drkit.sources.postgres.restore.target_database import TargetDatabase
-    from drkit.vault.points.descriptor import SourceEntry
-
+from drkit.vault.points.descriptor import SourceEntry
 
 _TEMP_TABLE = "pg_temp.drkit_rows"
 _ROW_TYPE = "pg_temp.drkit_row"

@@ -13,27 +13,22 @@ its own id. Other sessions are only reported.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from drkit.common.errors import TargetNotEmpty, VerificationFailed
 from drkit.sources.postgres.client.connection import APPLICATION_NAME
+from drkit.sources.postgres.client.database_access import DatabaseServer
 from drkit.sources.postgres.client.sql_session import (
     DUPLICATE_DATABASE,
     OBJECT_IN_USE,
+    SqlSession,
     StatementFailed,
     quote_identifier,
     quote_literal,
     try_statement,
 )
 from drkit.sources.postgres.source_settings import neutralize_session
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from drkit.sources.postgres.client.database_access import DatabaseServer
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 _VERIFIED_COMMENT = "drkit: verified"
 """WAL is replayed in order, so a promoted replica that has this comment also has all verified data."""

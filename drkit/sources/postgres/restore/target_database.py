@@ -5,37 +5,35 @@ from __future__ import annotations
 import re
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from drkit.cluster import cnpg
+from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+from drkit.cluster.kube.api import KubeClient, PodProcess
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed, RestoreFailed, SourceFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
 from drkit.sources.postgres import extensions, system_catalog
+from drkit.sources.postgres.client.connection import Login
+from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
 from drkit.sources.postgres.client.pod_access import PodDatabase
 from drkit.sources.postgres.client.programs import client_major, major_version
 from drkit.sources.postgres.client.sql_session import (
+    ManagedSession,
+    Row,
+    SqlSession,
     StatementFailed,
     indicates_server_loss,
     quote_identifier,
     quote_literal,
 )
+from drkit.sources.postgres.load.pg_restore import PgRestore
 from drkit.sources.postgres.restore.staging_database import database_exists
 from drkit.sources.postgres.source_settings import neutralize_session
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
-    from drkit.cluster.kube.api import KubeClient, PodProcess
-    from drkit.sources.postgres.client.connection import Login
-    from drkit.sources.postgres.client.database_access import DatabaseServer, RestoreDestination
-    from drkit.sources.postgres.client.sql_session import ManagedSession, Row, SqlSession
-    from drkit.sources.postgres.load.pg_restore import PgRestore
-    from drkit.vault.points.descriptor import SourceEntry
-
+from drkit.vault.points.descriptor import SourceEntry
 
 MAX_LISTED_OBJECTS = 5
 

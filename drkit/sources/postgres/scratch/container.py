@@ -14,23 +14,24 @@ import os
 import shlex
 import subprocess
 import tempfile
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.common.state import workspace
 from drkit.sources.postgres.client.programs import wait_until_ready
-from drkit.sources.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from drkit.common.progress import Reporter
-    from drkit.sources.postgres.scratch.server import ScratchSeed
-
+from drkit.sources.postgres.scratch.server import (
+    EMPTY,
+    EmptySeed,
+    ScratchSeed,
+    ScratchServer,
+    initdb_command,
+    postgres_command,
+)
 
 LABEL = "dev.drkit.scratch"
 """The label of scratch containers. Its value identifies the directory with the workspace of the same name."""

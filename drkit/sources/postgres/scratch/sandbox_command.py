@@ -12,9 +12,9 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
 from drkit.common.errors import PreflightFailed
@@ -25,10 +25,6 @@ from drkit.sources.postgres.scratch.sandbox_supervisor import (
     SandboxPolicy,
     landlock_version,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 SANDBOX_HINT = (
     "install libseccomp2 and bubblewrap and allow user namespaces, or use a kernel with Landlock (5.13 or newer), "

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
 import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_messages
 from drkit.common.errors import VerificationFailed
-from drkit.common.tar import EntryType, read_tar
+from drkit.common.tar import EntryType, TarInput, read_tar
 from drkit.sources.postgres.client.connection import Dsn
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from drkit.common.tar import TarInput
-
 
 _USER = "drkit"
 SOCKET = ".s.PGSQL.5432"

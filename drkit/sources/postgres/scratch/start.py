@@ -10,27 +10,27 @@ import os
 import pwd
 import shlex
 import tempfile
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from drkit.common import process
+from drkit.common.config.sections import PostgresqlConfig
 from drkit.common.errors import DrkitError, PreflightFailed
+from drkit.common.progress import Reporter
 from drkit.common.state import workspace
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.client.programs import START_SECONDS, wait_until_ready
 from drkit.sources.postgres.scratch import container, sandbox_command
-from drkit.sources.postgres.scratch.server import EMPTY, EmptySeed, ScratchServer, initdb_command, postgres_command
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from contextlib import AbstractContextManager
-
-    from drkit.common.config.sections import PostgresqlConfig
-    from drkit.common.progress import Reporter
-    from drkit.sources.postgres.scratch.sandbox_command import Sandbox
-    from drkit.sources.postgres.scratch.server import ScratchSeed
-
+from drkit.sources.postgres.scratch.sandbox_command import Sandbox
+from drkit.sources.postgres.scratch.server import (
+    EMPTY,
+    EmptySeed,
+    ScratchSeed,
+    ScratchServer,
+    initdb_command,
+    postgres_command,
+)
 
 _WITH_TIMESCALEDB = EmptySeed(
     settings={

@@ -6,9 +6,12 @@ Everything here needs only the REPLICATION attribute. Sessions are short, becaus
 from __future__ import annotations
 
 import re
+import subprocess
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from drkit.common import process
@@ -16,16 +19,10 @@ from drkit.common.config.sections import Model
 from drkit.common.errors import PreflightFailed, SourceFailed
 from drkit.common.text_format import format_size
 from drkit.sources.postgres.client import programs
-from drkit.sources.postgres.client.connection import libpq_environment
+from drkit.sources.postgres.client.connection import Dsn, libpq_environment
 
 if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
     import psycopg
-
-    from drkit.sources.postgres.client.connection import Dsn
 
     Connection = psycopg.Connection[tuple[Any, ...]]
 

@@ -14,34 +14,28 @@ import base64
 import json
 import re
 import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from pydantic import Field
 
 from drkit.common import state
 from drkit.common.clock import format_timestamp, format_timestamp_ms
+from drkit.common.config.model import Config
 from drkit.common.config.sections import WAL, Model
 from drkit.common.errors import NoRepository, NoSuchPoint, PreflightFailed, VaultLocked, VerificationFailed, WrongKey
+from drkit.common.progress import Reporter
 from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
 from drkit.vault.local_state import acquire_vault_lock
 from drkit.vault.points import archive_names, signing
-from drkit.vault.points.archive_reader import open_checked
+from drkit.vault.points.archive_reader import ChecksumReader, open_checked
 from drkit.vault.points.descriptor import OK, SourceEntry
 from drkit.vault.points.signing import decode_record, encode_record
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from drkit.common.config.model import Config
-    from drkit.common.progress import Reporter
-    from drkit.vault.points.archive_reader import ChecksumReader
-    from drkit.vault.vault import ArchiveInput, Vault
-
+from drkit.vault.vault import ArchiveInput, Vault
 
 PARTIAL_SUFFIX = ".partial"
 

@@ -13,11 +13,14 @@ import math
 import queue
 import re
 import shutil
+import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, NoReturn
+from pathlib import Path
+from typing import Any, NoReturn
 
 from drkit.common import process, state
 from drkit.common.config.sections import WAL
@@ -26,21 +29,18 @@ from drkit.common.streams import MemoryStream, PipeReader, TeeReader, background
 from drkit.common.tar import read_tar
 from drkit.sources.postgres.client.database_access import LocalDumpProcess
 from drkit.sources.postgres.wal import wal_archive
-from drkit.sources.postgres.wal.replication import SlotDropped, WalMark
-from drkit.sources.postgres.wal.wal_archive import PARTIAL_SUFFIX, BaseBackup, WalRecord, recovery_windows
-from drkit.sources.postgres.wal.wal_streams import configured_streams
+from drkit.sources.postgres.wal.replication import Connection, ServerProfile, SlotDropped, WalMark, WalPrimary
+from drkit.sources.postgres.wal.wal_archive import (
+    PARTIAL_SUFFIX,
+    BaseBackup,
+    RecoveryWindow,
+    WalArchive,
+    WalRecord,
+    recovery_windows,
+)
+from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    from drkit.sources.postgres.wal.replication import Connection, ServerProfile, WalPrimary
-    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive
-    from drkit.sources.postgres.wal.wal_streams import WalStream
-    from drkit.vault.vault import StoredArchive
-
+from drkit.vault.vault import StoredArchive
 
 BATCH_SECONDS = 45.0
 """Leaves time for the upload within a recovery point objective of one minute."""

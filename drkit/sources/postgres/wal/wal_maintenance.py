@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime, timedelta
 
 from drkit.common.clock import format_timestamp
 from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
 from drkit.sources.postgres.wal import wal_archive
+from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.wal_archiver import WalSpool
 from drkit.vault.points import archive_names
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-    from datetime import datetime
-
-    from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
-
 
 MAX_LAG_SECONDS = 300
 

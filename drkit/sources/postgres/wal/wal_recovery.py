@@ -3,30 +3,36 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.common import process
 from drkit.common.disclosure.sql_text import public_reason
 from drkit.common.errors import NoSuchPoint, PreflightFailed, VerificationFailed
 from drkit.sources.postgres.client.sql_session import StatementFailed
 from drkit.sources.postgres.scratch import container
-from drkit.sources.postgres.scratch.server import FULL, INCREMENTAL, SEGMENTS, ScratchSeed, unpack_base_backup
+from drkit.sources.postgres.scratch.server import (
+    FULL,
+    INCREMENTAL,
+    SEGMENTS,
+    ScratchSeed,
+    ScratchServer,
+    unpack_base_backup,
+)
 from drkit.sources.postgres.scratch.start import start_scratch_server
-from drkit.sources.postgres.wal.replication import format_lsn, parse_lsn
-from drkit.sources.postgres.wal.wal_archive import PARTIAL_SUFFIX, chain_files, contiguous_files
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from datetime import datetime
-    from pathlib import Path
-
-    from drkit.sources.postgres.scratch.server import ScratchServer
-    from drkit.sources.postgres.wal.replication import ServerProfile, WalMark
-    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
-
+from drkit.sources.postgres.wal.replication import ServerProfile, WalMark, format_lsn, parse_lsn
+from drkit.sources.postgres.wal.wal_archive import (
+    PARTIAL_SUFFIX,
+    RecoveryWindow,
+    WalArchive,
+    WalRecord,
+    chain_files,
+    contiguous_files,
+)
 
 _NO_LATER_COMMIT = "recovery ended before configured recovery target was reached"
 _PARALLEL_DOWNLOADS = 2

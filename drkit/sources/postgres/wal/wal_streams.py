@@ -13,33 +13,27 @@ import re
 import select
 import socket
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 from urllib.parse import quote
 
 from drkit.cluster import cnpg
 from drkit.cluster.kube import fields
+from drkit.cluster.kube.api import KubeClient, Object
 from drkit.cluster.kube.pod_exec import terminate_on_eof
 from drkit.common import state
-from drkit.common.config.sections import CnpgDatabase, DsnDatabase
+from drkit.common.config.model import Config
+from drkit.common.config.sections import CnpgDatabase, Database, DsnDatabase
 from drkit.common.errors import ConfigurationError, DrkitError, SourceFailed
 from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import SqlSession
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.wal.replication import WalPrimary
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import KubeClient, Object
-    from drkit.common.config.model import Config
-    from drkit.common.config.sections import Database
-    from drkit.sources.postgres.client.sql_session import SqlSession
-
 
 _RELAY_SCRIPT = "exec 3<>/dev/tcp/127.0.0.1/5432 4<&0 || exit; cat <&4 >&3 & cat <&3; kill %1; wait"
 _IMAGE = re.compile(r"\w[\w./:@-]{0,500}")

@@ -12,34 +12,27 @@ visible. The tables that such commits may have changed are found in the row head
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
+from drkit.backup.verify_results import VerifyResults
 from drkit.common.clock import format_timestamp_ms
 from drkit.common.errors import NoSuchPoint
+from drkit.common.source_details import SourceDetails
 from drkit.sources.postgres import fingerprints
 from drkit.sources.postgres.client.database_access import PsycopgSession
-from drkit.sources.postgres.client.sql_session import StatementFailed, try_statement
+from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession, StatementFailed, try_statement
 from drkit.sources.postgres.cnpg_databases import LIST_DATABASES
 from drkit.sources.postgres.source_settings import neutralize_session, set_statement
 from drkit.sources.postgres.wal import wal_archive
+from drkit.sources.postgres.wal.replication import WalMark
+from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
 from drkit.sources.postgres.wal.wal_recovery import recover
 from drkit.vault.points import signing
-from drkit.vault.points.catalog import open_descriptor
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from drkit.backup.verify_results import VerifyResults
-    from drkit.common.source_details import SourceDetails
-    from drkit.sources.postgres.client.sql_session import ManagedSession, SqlSession
-    from drkit.sources.postgres.wal.replication import WalMark
-    from drkit.sources.postgres.wal.wal_archive import RecoveryWindow, WalArchive, WalRecord
-    from drkit.vault.points.catalog import Catalog
-
+from drkit.vault.points.catalog import Catalog, open_descriptor
 
 _DAY = timedelta(days=1)
 _BLOCK = 256 * 1024

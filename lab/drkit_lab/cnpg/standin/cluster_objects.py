@@ -6,9 +6,9 @@ import base64
 import json
 import subprocess
 import tempfile
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from .cluster_spec import (
     CERTIFICATES,
@@ -23,15 +23,11 @@ from .cluster_spec import (
     PRIMARY,
     REPLICA,
     REST_PORT,
+    ClusterSpec,
+    Object,
     owned_metadata,
     patroni_config,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .cluster_spec import ClusterSpec, Object
-
 
 POSTGRES_ID = 26
 """The user and group that CloudNativePG runs PostgreSQL as."""

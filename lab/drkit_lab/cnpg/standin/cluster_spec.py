@@ -5,12 +5,9 @@ Fields and defaults follow https://cloudnative-pg.io/documentation/1.25/cloudnat
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
+from typing import Any
 
 Object = dict[str, Any]
 

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from .cluster_spec import INSTANCE_ROLE_LABEL, PRIMARY
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .cluster_spec import ClusterSpec, Object
-
+from .cluster_spec import INSTANCE_ROLE_LABEL, PRIMARY, ClusterSpec, Object
 
 HEALTHY = "Cluster in healthy state"
 SETTING_UP = "Setting up primary"

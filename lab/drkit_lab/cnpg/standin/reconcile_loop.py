@@ -8,7 +8,6 @@ import os
 import secrets
 import sys
 import time
-from typing import TYPE_CHECKING
 
 from . import BANNER, cluster_objects, next_actions, pooler
 from .cluster_spec import (
@@ -21,15 +20,13 @@ from .cluster_spec import (
     POOLER_USER,
     REPLICA,
     REPLICATION_USER,
+    ClusterSpec,
+    Object,
     owner_reference,
     parse_cluster,
 )
 from .next_actions import ObservedInstances, is_terminating
 from .operator_client import LeaderElection, OperatorApiError, OperatorClient
-
-if TYPE_CHECKING:
-    from .cluster_spec import ClusterSpec, Object
-
 
 _GROUP = f"/apis/{API_VERSION}"
 _REFRESH_SECONDS = 30.0

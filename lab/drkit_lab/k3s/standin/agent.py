@@ -9,17 +9,12 @@ import subprocess
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import api_clients, components, log, networking, node_state, paths, pki
 from .api_clients import NodeApiClient
 from .log import FatalError
-from .processes import run, wait_for
-
-if TYPE_CHECKING:
-    from .processes import ComponentProcesses
-    from .settings import StandInSettings
-
+from .processes import ComponentProcesses, run, wait_for
+from .settings import StandInSettings
 
 PAUSE_IMAGE = "localhost/drkit-lab/pause:1"
 

@@ -8,15 +8,12 @@ import http.client
 import json
 import ssl
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from .components import SUPERVISOR_PORT
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 MERGE = "application/merge-patch+json"
 _JSON = "application/json"

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from . import paths, pki
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 ETCD_CLIENT_PORT = 2379
 ETCD_PEER_PORT = 2380

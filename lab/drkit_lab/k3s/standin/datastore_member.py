@@ -12,22 +12,17 @@ import socket
 import tempfile
 import time
 import zipfile
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import api_clients, bootstrap, components, log, paths, pki
 from .etcd_client import EtcdctlClient, EtcdPeer, initial_cluster, local_etcd
 from .log import FatalError
 from .processes import ComponentProcesses, run, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 _SCRATCH_CLIENT = "http://127.0.0.1:2399"
 _SCRATCH_PEER = "http://127.0.0.1:2400"

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections.abc import Iterable
 from importlib import resources
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from . import VERSION, log, paths
-from .api_clients import NodeApiError
+from .api_clients import NodeApiClient, NodeApiError
 from .log import FatalError
 from .processes import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from .api_clients import NodeApiClient
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 PACKAGED = {"rolebindings": "rolebindings.yaml", "coredns": "coredns.yaml", "local-storage": "local-storage.yaml"}
 """The packaged manifests, by the name used in ``disable:``."""

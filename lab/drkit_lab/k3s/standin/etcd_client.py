@@ -7,19 +7,15 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from . import bootstrap, log, paths
+from .api_clients import NodeApiClient
 from .components import ETCD_CLIENT_PORT
 from .log import FatalError
 from .processes import run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .api_clients import NodeApiClient
-
 
 _TIMEOUT_SECONDS = 20.0
 

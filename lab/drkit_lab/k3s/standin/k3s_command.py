@@ -5,18 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import yaml
 
 from . import log, paths, settings, snapshots, startup, version_text
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
 
 _USAGE = """\
 usage: k3s [--version] COMMAND (drkit's stand-in for k3s: the part of it that drkit uses)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Sequence
+from typing import NoReturn
 
 from . import paths
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def exec_kubectl(arguments: Sequence[str]) -> NoReturn:

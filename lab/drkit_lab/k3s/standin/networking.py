@@ -8,21 +8,15 @@ import subprocess
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import components, log, paths
-from .api_clients import NodeApiError
+from .api_clients import NodeApiClient, NodeApiError
 from .components import BALANCER_PORT
 from .processes import run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .api_clients import NodeApiClient
-
 
 _FORWARD = Path("/proc/sys/net/ipv4/ip_forward")
 _PROTOCOL = "155"

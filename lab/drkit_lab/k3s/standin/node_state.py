@@ -10,15 +10,11 @@ import hashlib
 import hmac
 import json
 import secrets
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from . import paths, pki
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from .api_clients import NodeApiClient
-
+from .api_clients import NodeApiClient
 
 PASSWORD_REJECTED = (
     "Node password rejected, duplicate hostname or contents of '/etc/rancher/node/password' may not match server "  # noqa: S105 - not a secret

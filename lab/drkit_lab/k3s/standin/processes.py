@@ -11,15 +11,11 @@ import socket
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import log, paths
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
 
 _GRACE_SECONDS = 1.5
 """etcd stops in under a second. The API server would wait for its watchers, so it is killed."""

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
 
 LIST_OPTIONS = frozenset(
     {

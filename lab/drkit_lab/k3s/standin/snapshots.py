@@ -6,20 +6,15 @@ import json
 import threading
 import time
 import zipfile
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from . import api_clients, log, paths, pki
 from .etcd_client import local_etcd
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 ON_DEMAND = "on-demand"
 _COMPRESSED = ".zip"

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from . import (
     VERSION,
@@ -23,17 +25,11 @@ from . import (
 )
 from .api_clients import NodeApiClient, NodeApiError
 from .deploy_controller import Deployer, install_crd_with_retry, node_hosts, write_packaged
+from .etcd_client import EtcdctlClient
 from .log import FatalError
 from .networking import ApiServerProxy
 from .processes import ComponentProcesses, interrupt_on_sigterm, notify_systemd, wait_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from .etcd_client import EtcdctlClient
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 _LOCAL_API_URL = f"https://127.0.0.1:{components.API_PORT}"
 _RECONCILE_SECONDS = 2.0

@@ -10,22 +10,17 @@ import secrets
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from . import agent, bootstrap, log, node_state, paths, pki, snapshots
-from .api_clients import NodeApiError
+from .api_clients import NodeApiClient, NodeApiError
 from .components import API_PORT, SUPERVISOR_PORT
+from .etcd_client import EtcdctlClient
 from .log import FatalError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .api_clients import NodeApiClient
-    from .etcd_client import EtcdctlClient
-    from .settings import StandInSettings
-
+from .settings import StandInSettings
 
 _MAX_REQUEST_BYTES = 65536
 

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.k3s.cluster import OLD_SNAPSHOTS, SECRET, SNAPSHOTS, TAINT, Cluster, pod, pods_running
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, until
 
 
 @pytest.fixture(scope="package")

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests.support.k3s.cluster import SECRET, SNAPSHOTS, heartbeat
-from tests.support.k3s.nodes import docker, paused_nodes, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.support.k3s.cluster import Cluster
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node, Result
-
+from tests.support.k3s.cluster import SECRET, SNAPSHOTS, Cluster, heartbeat
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, Result, docker, paused_nodes, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

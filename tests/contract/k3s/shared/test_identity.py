@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.support.k3s.cluster import SECRET
-from tests.support.k3s.nodes import CONFIG, until
-
-if TYPE_CHECKING:
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.nodes import CONFIG, Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import pytest
 
 from tests.support.k3s.cluster import SECRET
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from tests.support.k3s.machines import Machines
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.machines import Machines
+from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

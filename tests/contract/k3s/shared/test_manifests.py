@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

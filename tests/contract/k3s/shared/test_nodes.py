@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.k3s.machines import REAL
+from tests.support.k3s.nodes import Node
 from tests.support.stages import not_applicable
-
-if TYPE_CHECKING:
-    from tests.support.k3s.nodes import Node
-
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
-from tests.support.k3s.cluster import all_services_reachable, container, fetch_from_pod, heartbeat, pods_running
-from tests.support.k3s.nodes import power_on, until
-
-if TYPE_CHECKING:
-    from tests.support.k3s.cluster import Cluster
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.cluster import (
+    Cluster,
+    all_services_reachable,
+    container,
+    fetch_from_pod,
+    heartbeat,
+    pods_running,
+)
+from tests.support.k3s.nodes import Node, power_on, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

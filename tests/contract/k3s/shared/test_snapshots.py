@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.k3s.cluster import OLD_SNAPSHOTS, SNAPSHOTS
-from tests.support.k3s.nodes import until
-
-if TYPE_CHECKING:
-    from tests.support.k3s.nodes import Node
-
+from tests.support.k3s.nodes import Node, until
 
 # The first fixture builds Kubernetes if the cache is empty.
 pytestmark = [pytest.mark.docker, pytest.mark.hours, pytest.mark.timeout(1800)]

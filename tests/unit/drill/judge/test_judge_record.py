@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -14,9 +14,6 @@ from drkit.drill.record import FORMAT, BeginEntry, InstanceRows, ProbeResult, Re
 from drkit.drill.verdict import INVALID, PASSED
 from tests.support.drill.record_builder import typical_drill
 from tests.support.drill.record_edits import page_drill
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_file_gives_same_verdict_as_its_entries(tmp_path: Path) -> None:

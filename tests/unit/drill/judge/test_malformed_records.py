@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -18,10 +19,6 @@ from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, SQL_WRITE
 from drkit.drill.verdict import INVALID, PASSED
 from tests.support.drill.record_builder import RecordBuilder
 from tests.support.drill.record_edits import PAGE, edit_entries, edit_requests, has_reason, page_drill
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 EVIL = "<script>alert(1)</script>\x1b[31m\u202e"
 HOSTILE_VALUES: tuple[Any, ...] = (

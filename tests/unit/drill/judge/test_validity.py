@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -25,6 +24,7 @@ from drkit.drill.record import (
     FaultPhase,
     ProbeResult,
     ProberUsage,
+    RecordEntry,
     SteadyStateCheck,
 )
 from drkit.drill.report.verdict_text import render_verdict_summary
@@ -39,9 +39,6 @@ from tests.support.drill.record_edits import (
     has_reason,
     page_drill,
 )
-
-if TYPE_CHECKING:
-    from drkit.drill.record import RecordEntry
 
 
 def _set_initial_steady_state(entries: list[RecordEntry], *, holds: bool | None) -> list[RecordEntry]:

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drkit.drill import record
 from drkit.drill.judge.judge import judge_record
-from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, SkippedRequest
+from drkit.drill.record import BeginEntry, ClusterEvent, InstanceRows, ProbeResult, RecordEntry, SkippedRequest
 from drkit.drill.resolved_scenario import HTTP, NOTHING_LOST, ONE_PRIMARY, PROMOTED, RESCHEDULED, SQL_WRITE
 from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
 from tests.support.drill.record_builder import NEW_PRIMARY, OLD_PRIMARY, WORKER, RecordBuilder
 from tests.support.drill.record_edits import fail_requests
-
-if TYPE_CHECKING:
-    from drkit.drill.record import RecordEntry
-
 
 _SEVERITY = (PASSED, EXCEEDED, INVALID, LOST)
 _EVENTS = (

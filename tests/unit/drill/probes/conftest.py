@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from drkit.drill.probes.probe_database import DATABASE, SETUP_STATEMENTS, TABLE
 from drkit.sources.postgres.client.programs import unprivileged_user
 from drkit_lab import postgres
+from drkit_lab.postgres import LabPostgres
 from drkit_lab.workload.artifacts import generate_certificate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.postgres import LabPostgres
-
 
 TLS_NAME = "primary.test"
 

@@ -5,23 +5,17 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.drill.judge.judge import judge_record
 from drkit.drill.probes.open_loop import Timetable, unrecorded_writes
 from drkit.drill.record import OK, SESSION_BUSY, BeginEntry, ProbeResult, RecordEntry, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import TCP, Probe
-from drkit.drill.verdict import EXCEEDED, PASSED
+from drkit.drill.verdict import EXCEEDED, PASSED, ProbeSeries, Verdict
 from tests.support.drill.fake_servers import Target, postgresql
 from tests.support.drill.probe_runner import run_probes, run_punctually
 from tests.support.drill.record_builder import RecordBuilder
 from tests.unit.drill.probes.test_open_loop import echo_client, select_series, write_client
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.verdict import ProbeSeries, Verdict
-
 
 EVERY, TIMEOUT, LATENCY = 0.1, 1.5, 0.35
 

@@ -6,8 +6,10 @@ import json
 import os
 import signal
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
+import pytest
 from typer.testing import CliRunner
 
 from drkit.cli.main import app
@@ -27,17 +29,10 @@ from drkit.drill.resolved_scenario import (
     Probe,
 )
 from drkit.sources.postgres.client.database_access import NetworkDatabase
+from drkit_lab.postgres import LabPostgres
 from tests.support.postgres.standby import standby
 from tests.support.tcp_proxy import cutting_proxy
 from tests.unit.drill.probes.test_prober import read_results, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
-
-    from drkit_lab.postgres import LabPostgres
-
 
 RUN = "20261122T024500Z-detectors"
 EXCEEDED, LOST, INVALID = 20, 21, 22

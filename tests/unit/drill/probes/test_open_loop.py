@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from drkit.drill.probes.network_clients import HttpProbeClient, TcpProbeClient
-from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.probe_client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import HttpRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.probes.sql_clients import create_sql_write_client
-from drkit.drill.record import FAILED, OK, SkippedRequest, read_record
+from drkit.drill.record import FAILED, OK, ProbeResult, SkippedRequest, read_record
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import SILENT, Target
 from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.probes.probe_client import ProbeClient
-    from drkit.drill.record import ProbeResult
-
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 

@@ -7,7 +7,7 @@ import ssl
 from abc import ABC, abstractmethod
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -19,7 +19,7 @@ from drkit.drill.probes.network_clients import (
     create_control_client,
     create_kube_api_client,
 )
-from drkit.drill.probes.probe_client import TunnelAddresses
+from drkit.drill.probes.probe_client import ProbeClient, TunnelAddresses
 from drkit.drill.probes.prober_config import (
     DnsRequest,
     HttpRequest,
@@ -34,12 +34,6 @@ from drkit_lab.workload.artifacts import generate_certificate
 from tests.support.drill import fake_servers
 from tests.support.drill.fake_servers import ERROR, SILENT, TRUNCATED, Target
 from tests.support.drill.probe_runner import TIMEOUT, run_probes, run_punctually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.probes.probe_client import ProbeClient
-
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 NAME = "target.test"

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from pathlib import Path
+from typing import cast
 
 import psycopg
 import pytest
 
 from drkit.cluster.cnpg import PostgresCluster, PostgresInstance
+from drkit.cluster.kube.api import KubeClient
 from drkit.drill.probes import probe_database
 from drkit.drill.probes.probe_database import DATABASE, TABLE
+from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.cluster.kube.api import KubeClient
-    from drkit_lab.postgres import LabPostgres
-
 
 MAIN = PostgresCluster("postgres", "main-db")
 

@@ -10,10 +10,10 @@ import subprocess
 import sys
 import textwrap
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -24,14 +24,9 @@ from drkit.drill.probes.prober import start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ControlRequest, ProbeAddress, SqlRequest, TcpRequest
 from drkit.drill.record import OK, UNKNOWN, ProbeResult, ProberUsage, Recorder, SkippedRequest, read_record
 from drkit.drill.resolved_scenario import CONTROL, SQL_READ, SQL_WRITE, TCP, Probe
+from drkit_lab.postgres import LabPostgres
 from tests.support import waiting
 from tests.support.processes import command_line, environment, is_alive
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from drkit_lab.postgres import LabPostgres
-
 
 until = partial(waiting.until, every=0.05)  # most conditions parse the whole record
 

@@ -6,7 +6,6 @@ import errno
 import itertools
 import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -16,6 +15,7 @@ from drkit.cluster.kube.kubeconfig import ApiAccess, ExecPlugin, KubeCredentials
 from drkit.drill.probes.probe_client import LocalProberError, RequestFailed, failure_reason, sanitize_reason
 from drkit.drill.probes.probe_database import compact_rows
 from drkit.drill.probes.prober_config import (
+    AnyRequest,
     ConfiguredProbe,
     ControlRequest,
     DnsRequest,
@@ -29,9 +29,6 @@ from drkit.drill.probes.prober_config import (
     config_secrets,
 )
 from drkit.drill.resolved_scenario import Probe
-
-if TYPE_CHECKING:
-    from drkit.drill.probes.prober_config import AnyRequest
 
 
 def probe(kind: str) -> Probe:

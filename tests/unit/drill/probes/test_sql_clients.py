@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -21,17 +21,11 @@ from drkit.drill.probes.sql_clients import (
     create_sql_read_client,
     create_sql_write_client,
 )
-from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN
+from drkit.drill.record import FAILED, OK, TUNNEL, UNKNOWN, ProbeResult
+from drkit_lab.postgres import LabPostgres
 from tests.support.drill.probe_runner import run_probes
 from tests.support.waiting import until
 from tests.unit.drill.probes.conftest import TLS_NAME
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.record import ProbeResult
-    from drkit_lab.postgres import LabPostgres
-
 
 NO_TUNNELS = TunnelAddresses({}, lambda _: None)
 PROBE = "it's a \\ probe"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import pwd
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -16,15 +17,9 @@ from drkit.drill.probes.prober import EchoServer, TunnelPool, start_prober
 from drkit.drill.probes.prober_config import ConfiguredProbe, ProbeAddress, TcpRequest
 from drkit.drill.record import OK, TUNNEL, Recorder
 from drkit.drill.resolved_scenario import TCP, Probe
+from drkit_lab.storage_box_server import BorgServer
 from tests.contract.node_suite import cut_connection
 from tests.unit.drill.probes.test_prober import read_results, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit_lab.storage_box_server import BorgServer
-
 
 USER = pwd.getpwuid(os.geteuid()).pw_name
 

@@ -4,28 +4,22 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from drkit.common.errors import SourceFailed
 from drkit.drill import preconditions
-from drkit.drill.probes.probe_database import DATABASE, TABLE, LedgerInstance, read_all_instances
+from drkit.drill.probes.probe_database import DATABASE, TABLE, InstanceAccess, LedgerInstance, read_all_instances
 from drkit.drill.record import Recorder
 from drkit.sources.postgres.client.connection import Dsn
 from drkit.sources.postgres.client.database_access import NetworkDatabase
 from drkit.sources.postgres.client.pod_access import PodDatabase
+from drkit.sources.postgres.client.sql_session import ManagedSession
+from drkit_lab.postgres import LabPostgres
 from tests.support.kube.fake_pod import LocalPod
 from tests.support.postgres.standby import standby
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from drkit.drill.probes.probe_database import InstanceAccess
-    from drkit.sources.postgres.client.sql_session import ManagedSession
-    from drkit_lab.postgres import LabPostgres
-
 
 ROW = f"insert into {TABLE} (run, probe, number) values ('run', 'w', %s)"
 

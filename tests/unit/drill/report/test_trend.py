@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import stat
 from dataclasses import replace
+from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,9 +18,6 @@ from drkit.drill.report.verdict_text import SuiteResult
 from drkit.drill.verdict import INVALID, PASSED, Verdict
 from tests.support.drill import example, record_builder
 from tests.unit.drill.report.test_verdict_text import EVIL
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def _run(number: int, seconds: float, *, valid: bool = True) -> Verdict:

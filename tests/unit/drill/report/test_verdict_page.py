@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from xml.etree import ElementTree as ET
 
 import pytest
 
 from drkit.drill import record
-from drkit.drill.record import BeginEntry, ClusterEvent
+from drkit.drill.record import BeginEntry, ClusterEvent, RecordEntry
 from drkit.drill.report import timeline, verdict_page
 from drkit.drill.verdict import BALANCER, DETECTION, PASSED, Verdict
 from tests.support import html_checks
 from tests.support.drill import example
 from tests.unit.drill.report.test_verdict_text import EVIL
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from drkit.drill.record import RecordEntry
 
 
 def _crowded_drill() -> tuple[Verdict, list[RecordEntry]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -11,12 +10,8 @@ from hypothesis import strategies as st
 
 from drkit.drill.report import verdict_text
 from drkit.drill.report.verdict_text import SkippedScenario, SuiteResult
-from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED
+from drkit.drill.verdict import EXCEEDED, INVALID, LOST, PASSED, Verdict
 from tests.support.drill import example
-
-if TYPE_CHECKING:
-    from drkit.drill.verdict import Verdict
-
 
 _NO_LOSS = "none of 1262 acknowledged writes lost"
 EVIL = "<script>alert(1)</script>&\x1b[2J\r\n"

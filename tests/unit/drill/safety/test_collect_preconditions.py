@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.cluster.lease import LeaseTiming, acquire_lease
 from drkit.cluster.nodes.inventory import LocalNode
+from drkit.cluster.nodes.node import Node
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import VaultUnreachable
 from drkit.drill.cluster_health import DEPLOYMENT, NODE, POOLER
@@ -32,16 +35,9 @@ from drkit.drill.refusals import BackupAge, EtcdMemberHealth, Preconditions, fin
 from drkit.drill.resolved_scenario import Drill, Injection
 from drkit.sources.objects.restore.suspend_workloads import suspend
 from drkit.vault.points.catalog import Catalog
+from drkit.vault.points.point import Point
 from tests.support.builders import NOON, failed, point, source
 from tests.support.kube.api_server import MemoryApi, memory_api, resource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.cluster.kube.api import Object
-    from drkit.cluster.nodes.node import Node
-    from drkit.vault.points.point import Point
-
 
 LEASES = resource("leases", "Lease", "coordination.k8s.io")
 HOUR = timedelta(hours=1)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -28,10 +29,6 @@ from drkit.drill.object_changes import (
     target_views,
 )
 from drkit.providers.provider import HEALTHY, UNHEALTHY, UNKNOWN, TargetHealth
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 
 NAMES = st.sampled_from(["a", "b", "c"])
 TEXT = st.sampled_from(["", "x", "y"])

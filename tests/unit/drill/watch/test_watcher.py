@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
 from drkit.cluster.kube.transport import FAIL_FAST_LIMITS
 from drkit.common.errors import ProviderFailed
@@ -20,12 +22,6 @@ from drkit.providers.provider import HEALTHY, UNHEALTHY, TargetHealth
 from drkit.setup.checks import cluster_checks
 from tests.support.kube.api_server import NAMESPACES, MemoryApi, memory_api, resource
 from tests.support.waiting import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from drkit.cluster.kube.api import Object
-
 
 NODES = resource("nodes", "Node", namespaced=False)
 PODS = resource("pods", "Pod")
