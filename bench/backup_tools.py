@@ -98,7 +98,7 @@ class Drkit:
             "cluster": {"name": "bench"},
             "vaults": {"databases": {"url": box.url(self.name), "passphrase": {"env": "BENCH_PASSPHRASE"}, "ssh": ssh}},
             "databases": [{"name": name, "dsn": {"env": f"BENCH_{name.upper()}"}} for name in DATABASES],
-            "clusters": {"spare": spare},
+            "targets": {"spare": spare},
         }
 
     def backup(self) -> Measurement:

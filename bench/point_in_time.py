@@ -50,7 +50,7 @@ def _archived_server(testbed: Testbed, rows: int) -> Iterator[tuple[Testbed, Wal
         config = {
             "vaults": {"databases": {"url": box.url(directory.name), "passphrase": {"env": "PHRASE"}, "ssh": ssh}},
             "databases": [{"name": _NAME, "dsn": {"env": "SOURCE"}, "continuous": True}],
-            "clusters": {SPARE: {"databases": [{"name": _NAME, "dsn": {"env": "TARGET"}}]}},
+            "targets": {SPARE: {"databases": [{"name": _NAME, "dsn": {"env": "TARGET"}}]}},
         }
         (directory / "drkit.json").write_text(json.dumps(config))
         env = {"PHRASE": PASSPHRASE, "SOURCE": server.address(_NAME), "TARGET": testbed.postgres.address(SPARE)}

@@ -184,13 +184,13 @@ def collect_user_names(config: Config | None, points: Sequence[Point]) -> dict[s
 
 def _target_names(config: Config) -> dict[str, str | None]:
     live_servers = {part for server in config.cluster.servers for part in _name_and_address(server)}
-    live = [name for name, target in config.clusters.items() if _is_live_cluster(target, live_servers)]
-    others = {name: target for name, target in config.clusters.items() if name not in live}
+    live = [name for name, target in config.targets.items() if _is_live_cluster(target, live_servers)]
+    others = {name: target for name, target in config.targets.items() if name not in live}
     new = _pick_target(others, (_HETZNER, "lab"), "new-cluster") or _pick_target(others, (_SSH,), "")
     spare = _pick_target({name: target for name, target in others.items() if name != new}, (_SSH,), "spare")
     names: dict[str, str | None] = {"new target": new, "spare target": spare, "live target": next(iter(live), None)}
     if spare is not None:
-        target = config.clusters[spare]
+        target = config.targets[spare]
         jump = target.ssh.jump or config.cluster.ssh.jump
         names["jump host"] = jump
         for key, hosts in (("spare server", target.servers), ("spare agent", target.agents)):
@@ -210,11 +210,11 @@ def _pick_target(targets: Mapping[str, Target], providers: Iterable[str], prefer
 
 
 def _machine_names(config: Config) -> dict[str, str | None]:
-    provisioned = [target for target in config.clusters.values() if target.provider != _SSH]
+    provisioned = [target for target in config.targets.values() if target.provider != _SSH]
     servers = [_name_and_address(server) for server in config.cluster.servers]
     servers = servers or [_name_and_address(server) for target in provisioned for server in target.servers]
     agents = [_name_and_address(agent)[0] for target in provisioned for agent in target.agents]
-    balancers = [target.load_balancer for target in config.clusters.values()]
+    balancers = [target.load_balancer for target in config.targets.values()]
     return {
         "server": servers[0][0] if servers else None,
         "server's address": servers[0][1] if servers else None,

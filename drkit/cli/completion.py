@@ -49,7 +49,7 @@ def complete_sources(ctx: typer.Context) -> list[str]:
 def complete_targets(ctx: typer.Context) -> list[str]:
     """Return the configured restore targets."""
     config = _load_config(ctx)
-    return _safe_names(config.clusters if config else ())
+    return _safe_names(config.targets if config else ())
 
 
 def complete_vaults(ctx: typer.Context) -> list[str]:

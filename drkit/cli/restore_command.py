@@ -323,7 +323,7 @@ class RestoreCommand:
     def _create_restore(self, plan: RestorePlan, sources: SourceCopies, progress: Reporter) -> RestoreWork:
         config, vaults = self._setup.config, self._vaults
         target = self._target()
-        dsns = {database.name: read_dsn(database, f"clusters.{self._to}.databases") for database in target.databases}
+        dsns = {database.name: read_dsn(database, f"targets.{self._to}.databases") for database in target.databases}
         if plan.mode == "databases":
             return DatabaseRestore(config, vaults, plan, sources, dsns)
         return ClusterRestore(RestoreContext(plan, config, vaults, sources, dsns, SystemClock(), progress))
@@ -348,7 +348,7 @@ def _other_vault_warnings(request: RestoreRequest, selected: Iterable[SelectedSo
 
 def _advance_warnings(plan: RestorePlan, planner: RestorePlanner, selected: list[SelectedSource]) -> tuple[str, ...]:
     """Return the plan's warnings, and the risks that matter only before the restore and stay out of its report."""
-    target, users = planner.config.clusters.get(plan.target), {}
+    target, users = planner.config.targets.get(plan.target), {}
     for database in target.databases if target else ():
         with suppress(ConfigurationError):  # a plan needs no secrets
             users[database.name] = read_dsn(database, "databases").parameters.get("user", "")
@@ -406,16 +406,16 @@ def get_target(config: Config, to: str) -> Target:
     Raises:
         ConfigurationError: the target is not configured.
     """
-    target = config.clusters.get(to)
+    target = config.targets.get(to)
     if target is None:
-        if similar := difflib.get_close_matches(to, list(config.clusters), n=1, cutoff=0.8):
-            raise ConfigurationError(f"clusters: there is no target {to}", f"did you mean --to {similar[0]}?")
-        configured = ", ".join(config.clusters) or "none"
+        if similar := difflib.get_close_matches(to, list(config.targets), n=1, cutoff=0.8):
+            raise ConfigurationError(f"targets: there is no target {to}", f"did you mean --to {similar[0]}?")
+        configured = ", ".join(config.targets) or "none"
         # Backups record these settings only with cluster.token.
         example = ", ".join(f"{key}: {value}" for key, value in EXAMPLE_SERVER.items())
         servers = "" if config.cluster.token else f",\n    {example}"
         raise ConfigurationError(
-            f"clusters: there is no target {to} (configured: {configured})",
+            f"targets: there is no target {to} (configured: {configured})",
             "add it under clusters, as a database or as a cluster:\n"
             f"  {to}: {{databases: [{{name: NAME, dsn: {{env: SPARE_DSN}}}}]}}\n"
             f"  {to}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, ssh: {{key: FILE}}{servers}}}",
@@ -472,7 +472,7 @@ def _find_table_destination(config: Config, source: SourceEntry, to: str) -> Res
     entries = get_target(config, to).databases if to else config.databases
     by_name = {entry.name: entry for entry in entries if isinstance(entry, DsnDatabase)}
     name = match_database(source.name, list(by_name)) if to else source.name.partition("/")[2]
-    section = f"clusters.{to}.databases" if to else "databases"
+    section = f"targets.{to}.databases" if to else "databases"
     if name is None or name not in by_name:
         raise PreflightFailed(
             f"{section} has no database for {source.name}",

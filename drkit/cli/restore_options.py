@@ -58,7 +58,7 @@ def missing_target_error(config_file: Path | None) -> UsageError:
     """Return the error for a restore with neither ``--to`` nor ``--into``."""
     hint = "add a target under clusters in drkit.yaml"
     with suppress(ConfigurationError):  # the usage error comes first
-        if targets := list(load_config(find_config(config_file)).clusters):
+        if targets := list(load_config(find_config(config_file)).targets):
             hint = f"configured targets: {', '.join(targets)}; for example: drkit restore --to {targets[0]} --plan"
     return UsageError("expected either --to TARGET or --into DIR", hint)
 

@@ -195,7 +195,7 @@ class ScenarioRunner:
             configured_sources=backed_up_names(self._config),
             holder=lease.identity if lease else "",
             nodes=self._cluster.nodes,
-            restores=running_restores(self._config.clusters),
+            restores=running_restores(self._config.targets),
             local_node=find_local_node(self._cluster.nodes, cluster_objects[POD], self._own_pod),
             mismatched_servers=find_mismatched_servers(self._cluster.power, drill, assessments, cluster_objects[NODE]),
             unreachable=unreachable_services(

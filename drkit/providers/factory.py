@@ -19,13 +19,13 @@ _LAB = "drkit_lab.lab_provider"
 
 
 def create_provider(config: Config, name: str, reporter: Reporter) -> Provider:
-    """Return the provider of the target ``clusters.NAME``, without querying it.
+    """Return the provider of the target ``targets.NAME``, without querying it.
 
     Raises:
         ConfigurationError: the API token is missing.
         PreflightFailed: the target is a lab and the Docker engine is unreachable.
     """
-    target = config.clusters[name]
+    target = config.targets[name]
     match target.provider:
         case "hetzner":
             from drkit.providers.hetzner.hetzner_provider import HetznerProvider  # noqa: PLC0415 - slow to import
@@ -48,13 +48,13 @@ def list_hetzner_volumes(config: Config, name: str) -> dict[str, ProviderVolume]
 
 def hetzner_token(config: Config, name: str) -> str:
     """Return the API token of the target ``name``; raise ``ConfigurationError`` if it is missing."""
-    token, section = config.clusters[name].token, f"clusters.{name}.token"
+    token, section = config.targets[name].token, f"targets.{name}.token"
     if token is None:
         token, section = config.cluster.token, "cluster.token"
     if token is None:
         raise ConfigurationError(
-            f"clusters.{name}.token: expected the API token of a Hetzner project, for reading and writing",
-            f"add it: clusters: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
+            f"targets.{name}.token: expected the API token of a Hetzner project, for reading and writing",
+            f"add it: targets: {{{name}: {{token: {{env: HCLOUD_TOKEN}}}}}}",
         )
     return secrets.fetch(token, section)
 

@@ -109,7 +109,7 @@ def plan_resources(
         topology: the document of the source ``topology``. Empty if the recovery point has none.
         keys: the public keys that may log in. The project's other keys are not added, because access may have been
             revoked on the servers since.
-        section: the target's configuration key for messages, such as ``clusters.new-cluster``.
+        section: the target's configuration key for messages, such as ``targets.new-cluster``.
         replace: whether the new servers take over the old servers' names.
         replaced_nodes: maps machines with new names to the old nodes that they replace.
 

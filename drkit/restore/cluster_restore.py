@@ -88,10 +88,10 @@ def _prepare_provider_actions(
 
 
 def _datastore_endpoint(context: RestoreContext) -> str:
-    secret = context.config.clusters[context.plan.target].datastore_endpoint
+    secret = context.config.targets[context.plan.target].datastore_endpoint
     if secret is None or context.plan.mode != ETCD:
         return ""
-    return secrets.fetch(secret, f"clusters.{context.plan.target}.datastore_endpoint")
+    return secrets.fetch(secret, f"targets.{context.plan.target}.datastore_endpoint")
 
 
 def _check_api(admin_api: AdminApi, call: StepCall) -> None:
@@ -122,7 +122,7 @@ def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: E
     Raises:
         PreflightFailed: no server of the target has an address.
     """
-    for server in config.clusters[target].servers:
+    for server in config.targets[target].servers:
         if isinstance(server, Server) and server.address:
             node = connect_node(server.name, server.address, ssh)
             if isinstance(node, SshNode):
@@ -130,7 +130,7 @@ def find_existing_api_host(config: Config, target: str, ssh: SshConfig, stack: E
             return ApiHost(node, server.address, KUBECONFIG, direct=not ssh.jump)
     raise PreflightFailed(
         f"no server address configured for target {target}",
-        f"add it: clusters: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
+        f"add it: targets: {{{target}: {{servers: [{{name: k3s-1, address: 198.51.100.7}}]}}}}",
     )
 
 
@@ -147,7 +147,7 @@ def _prefetching(context: RestoreContext, setups: NodeSetups, backup: BackedUpOb
 
 
 def _preflight(context: RestoreContext, setups: NodeSetups, backup: BackedUpObjects) -> None:
-    install_k3s.require_install_files(context.plan.target, context.config.clusters[context.plan.target].k3s)
+    install_k3s.require_install_files(context.plan.target, context.config.targets[context.plan.target].k3s)
     for warning in setups.missing_files():
         if warning not in context.plan.warnings:
             context.reporter.warn(warning)

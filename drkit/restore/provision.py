@@ -348,7 +348,7 @@ def load_infrastructure(context: RestoreContext, machines: TargetMachines, resto
     name = context.plan.target
     topology = archive_reader.read_topology(context.vaults, context.sources.get(archive_reader.TOPOLOGY))
     desired = resources_for_plan(
-        context.plan, context.config.clusters[name], topology, restore_id, machines.public_keys()
+        context.plan, context.config.targets[name], topology, restore_id, machines.public_keys()
     )
     return Infrastructure(
         context, machines, factory.create_provider(context.config, name, context.reporter), desired, topology
@@ -375,7 +375,7 @@ def resources_for_plan(
         target.model_copy(update=overrides),
         restore_id,
         keys,
-        section=f"clusters.{plan.target}",
+        section=f"targets.{plan.target}",
         replace=plan.request.replace,
         replaced_nodes={name: node.node for name, node in nodes.items()},
     )

@@ -56,7 +56,7 @@ def reap_all(config: Config, now: datetime, reporter: Reporter) -> ReapResult:
     removed: dict[str, tuple[ResourceResult, ...]] = {}
     failed: dict[str, DrkitError] = {}
     skipped: dict[str, DrkitError] = {}
-    for target in config.clusters:
+    for target in config.targets:
         try:
             removed[target] = reap_target(config, target, now, reporter)
         except DrkitError as error:
@@ -71,7 +71,7 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
         TargetNotEmpty: a restore to the target is running.
         DrkitError: a request to the provider or the API server failed.
     """
-    if not config.clusters[target].supports_rehearsals:
+    if not config.targets[target].supports_rehearsals:
         return ()
     with lock_target(target):
         removed = _delete_expired(config, target, now, reporter)
@@ -81,7 +81,7 @@ def reap_target(config: Config, target: str, now: datetime, reporter: Reporter) 
 
 
 def _delete_expired(config: Config, target: str, now: datetime, reporter: Reporter) -> tuple[ResourceResult, ...]:
-    settings = config.clusters[target]
+    settings = config.targets[target]
     if settings.creates_servers:
         return tuple(reap_restores(config, factory.create_provider(config, target, reporter), now))
     with ExitStack() as stack:

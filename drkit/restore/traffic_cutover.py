@@ -123,7 +123,7 @@ class CutoverSteps:
 
     def _configured_names(self) -> Sequence[str | DnsName]:
         context = self._infra.context
-        return context.config.clusters[context.plan.target].dns
+        return context.config.targets[context.plan.target].dns
 
     def _update_record(self, call: StepCall, record: DnsRecordSet, command: Sequence[str] | None) -> str:
         """Update one record and return how it was handled."""

@@ -182,7 +182,7 @@ class VolumeSteps:
         if self._machines.planned:
             names = (name for name in self._machines.planned if self._machines.machine(name, call).name == node_name)
             return next((self._machines.node(name, call) for name in names), None)
-        target = self._context.config.clusters[self._context.plan.target]
+        target = self._context.config.targets[self._context.plan.target]
         members = inventory.merge_members((), inventory.list_nodes(self._admin_api.api(call)))
         addresses = {member.name: member.address for member in members}
         for host in (*target.servers, *target.agents):

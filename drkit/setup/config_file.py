@@ -271,7 +271,7 @@ def _clusters_section(discovery: DiscoveredCluster) -> Iterator[str]:
     """Yield the restore targets. Nodes have no addresses, because a restore replaces them."""
     servers = [node.name for node in discovery.machines if node.is_server]
     agents = [node.name for node in discovery.machines if not node.is_server]
-    yield _line("clusters:", "restore targets: clusters, or single databases")
+    yield _line("targets:", "restore targets: clusters, or single databases")
     entry = f"{{name: {yaml_scalar(discovery.database or 'billing')}, dsn: {{env: SPARE_DSN}}}}"
     yield _disabled(f"  spare: {{databases: [{entry}]}}", "a new or empty database: `drkit restore --to spare`")
     if discovery.database:

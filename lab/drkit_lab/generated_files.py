@@ -152,7 +152,7 @@ def _restore_target_lines(topology: LabTopology) -> list[str]:
         "# `drkit lab rehearse` restores to this target. A stand-in for Hetzner's API creates containers as servers.",
         "health:",
         *(f"  - {{url: {json.dumps(f'http://{host}/health')}}}" for host in hosts),
-        "clusters:",
+        "targets:",
         f"  {TARGET}:",
         "    provider: hetzner",
         f"    token: {{file: {HCLOUD_TOKEN}}}",

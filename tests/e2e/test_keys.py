@@ -213,20 +213,20 @@ def test_check_warns_about_a_missing_or_outdated_bundle(owner: Owner, small_data
 
 
 def test_unreadable_secret_is_named_and_makes_the_export_partial(owner: Owner, small_database: str) -> None:
-    target = "clusters: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
+    target = "targets: {spare: {provider: hetzner, token: {env: NO_SUCH_VARIABLE}}}"
     owner.site.write({"shop": small_database}, extra_yaml=f"{owner.recipients}\n{target}")
     owner.site.run("backup")
     result = owner.site.run("keys", "export", "--to", "b.age", expect=3)
-    assert "NOT INCLUDED: clusters.spare.token" in owner.check(owner.site.path / "b.age")
-    assert "NOT INCLUDED: clusters.spare.token" in result.out
+    assert "NOT INCLUDED: targets.spare.token" in owner.check(owner.site.path / "b.age")
+    assert "NOT INCLUDED: targets.spare.token" in result.out
     assert result.out.endswith("and export again\n")
     manifest = json.loads(owner.decrypt(owner.site.path / "b.age")["manifest.json"])
-    assert [entry["name"] for entry in manifest["missing"]] == ["clusters.spare.token"]
+    assert [entry["name"] for entry in manifest["missing"]] == ["targets.spare.token"]
     owner.site.environment["NO_SUCH_VARIABLE"] = "a token of Hetzner"
     bundle = owner.export()
     files = owner.decrypt(bundle)
-    assert files["keys/clusters.spare.token"] == b"a token of Hetzner\n"
-    assert b"token: {file: keys/clusters.spare.token}" in files["drkit.yaml"]
+    assert files["keys/targets.spare.token"] == b"a token of Hetzner\n"
+    assert b"token: {file: keys/targets.spare.token}" in files["drkit.yaml"]
 
 
 def test_export_without_valid_recipients_writes_nothing(owner: Owner, small_database: str) -> None:

@@ -102,7 +102,7 @@ def lab_target(**overrides: Any) -> Target:
 def desired_resources(private_lab: dict[str, Any], target: Target, *, replace: bool = False) -> DesiredResources:
     nodes = [{"name": node["name"], "labels": {}, "addresses": []} for node in private_lab["nodes"]]
     keys = [public_key(private_lab)]
-    return plan_resources({"nodes": nodes}, target, RESTORE, keys, section="clusters.lab", replace=replace)
+    return plan_resources({"nodes": nodes}, target, RESTORE, keys, section="targets.lab", replace=replace)
 
 
 class TestLab(ProviderSuite):
@@ -223,7 +223,7 @@ def test_hetzner_provider_recreates_servers_behind_the_old_load_balancer(
     assert {server["name"] for server in backed_up["servers"]} == {"server-1", "agent-1"}
     settings = {"provider": "hetzner", "servers": ["server-1"], "agents": ["agent-1"], "load_balancer": "balancer"}
     target = Target.model_validate(settings)
-    desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(private_lab)], section="clusters.new")
+    desired = plan_resources({"hetzner": backed_up}, target, RESTORE, [public_key(private_lab)], section="targets.new")
     provider = HetznerProvider(TOKEN, cloud.endpoint, RecordingReporter(), timeout=120, pause=0.2)
     try:
         servers = provision_and_check(provider, desired, private_lab, tmp_path, site)

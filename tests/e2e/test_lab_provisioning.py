@@ -59,7 +59,7 @@ class Owner:
             f"cluster: {{name: lab, servers: [{{name: server-1, address: {address}}}]}}",
             "vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}",
             f'health: [{{url: "http://{self.hostname}/health"}}]',
-            f"clusters: {{{TARGET}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, server_type: cax11,",
+            f"targets: {{{TARGET}: {{provider: hetzner, token: {{env: HCLOUD_TOKEN}}, server_type: cax11,",
             f"  image: debian-13, location: nbg1, network: {self.topology.network}, load_balancer: balancer,",
             f"  dns: [{self.hostname}, shop.example.org], ssh: {{user: root, key: {self.lab['ssh']['key']}}}}}}}",
         ]

@@ -141,7 +141,7 @@ class Owner:
             f'  cluster: {{url: "{self.box.url("cluster")}", {vault}}}',
             f'  databases: {{url: "{self.box.url("databases")}", {vault}, schedule: "0 */6 * * *"}}',
             "databases: [{name: shop, dsn: {file: from.dsn}}]",
-            "clusters:",
+            "targets:",
             "  spare: {databases: [{name: shop, dsn: {file: to.dsn}}]}",
             "  new: {provider: hetzner, token: {env: HCLOUD_TOKEN}}",
             "  refused: {provider: hetzner, token: {env: REFUSED_TOKEN}}",

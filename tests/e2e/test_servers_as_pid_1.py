@@ -106,7 +106,7 @@ def write_config(lab: dict[str, Any], site: Site) -> None:
             *({"workload": f"{NAMESPACE}/{name}", "commands": _COMMANDS} for name in POSTGRES_PODS),
             *({"workload": f"{NAMESPACE}/{name}", "preset": name} for name in ("mariadb", "redis")),
         ],
-        "clusters": {"live": live},
+        "targets": {"live": live},
     }
     (site.path / "passphrase").write_text(PASSPHRASE + "\n")
     site.config.write_text(json.dumps(config))

@@ -119,7 +119,7 @@ def render_config(lab: dict[str, Any], network: str) -> str:
             {"workload": "files/notes", "preset": "sqlite", "path": "/notes/db", **vaults},
             {"workload": "files/client", "commands": commands, **vaults},
         ],
-        "clusters": {"live": live, **targets},
+        "targets": {"live": live, **targets},
     }
     return json.dumps(config, indent=1)
 

@@ -45,7 +45,7 @@ class User:
             "cluster": {"name": "docfast", "servers": [{"name": server}], "ssh": {"jump": "bastion"}},
             "vaults": {"cluster": {"url": "vault", "passphrase": secret}},
             "health": [{"url": health}] if health else [],
-            "clusters": {"new": {"provider": "hetzner", "token": secret, "servers": ["k3s-mgr"]}},
+            "targets": {"new": {"provider": "hetzner", "token": secret, "servers": ["k3s-mgr"]}},
         }
         self.file.write_text(json.dumps(config))
 

@@ -20,7 +20,7 @@ TOKEN = {"token": {"env": "STOLEN"}}
 SECTIONS = {
     "cluster": TOKEN,
     "drills": {"provider": "hetzner", **TOKEN},
-    "clusters": {"new": {"provider": "hetzner", **TOKEN}},
+    "targets": {"new": {"provider": "hetzner", **TOKEN}},
 }
 
 

@@ -84,7 +84,7 @@ class Site:
         vault_list = f", vaults: [{', '.join(['databases', *copies])}]" if copies else ""
         lines += ["databases:", *self._database_lines("  ", "from", databases, vault_list)]
         if targets is not None:
-            lines += ["clusters:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]
+            lines += ["targets:", "  spare:", "    databases:", *self._database_lines("      ", "to", targets)]
         self.config.write_text("\n".join([*lines, extra_yaml, ""]), encoding="utf-8")
 
     def _database_lines(

@@ -49,8 +49,8 @@ def test_drkit_commands_are_valid(page: Page) -> None:
 def test_configuration_examples_are_valid(page: Page) -> None:
     for text in page.settings:
         document = YAML(typ="safe").load(text)
-        assert set(document) == {"clusters"}
-        for target in document["clusters"].values():
+        assert set(document) == {"targets"}
+        for target in document["targets"].values():
             Target.model_validate(target)
 
 

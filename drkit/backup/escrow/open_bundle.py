@@ -120,10 +120,10 @@ def _command_settings(config: Config) -> Iterator[tuple[str, object]]:
     for index, entry in enumerate(config.command_sources):
         for name, command in entry.commands or ():
             yield f"command_sources.{index}.commands.{name}", command
-    for name, target in config.clusters.items():
-        yield from ((f"clusters.{name}.dns", record.command) for record in target.dns if isinstance(record, DnsName))
+    for name, target in config.targets.items():
+        yield from ((f"targets.{name}.dns", record.command) for record in target.dns if isinstance(record, DnsName))
         for key, value in target.k3s.model_dump(exclude_defaults=True).items():
-            yield f"clusters.{name}.k3s.{key}", value
+            yield f"targets.{name}.k3s.{key}", value
     for name, vault in config.vaults.items():
         if not re.fullmatch(r"borg[-.\d]*", vault.remote_path or "borg"):
             yield f"vaults.{name}.remote_path", vault.remote_path

@@ -40,7 +40,7 @@ from drkit.common.config.sections import (
 
 UNION_TAGS = frozenset({"cnpg-database", "dsn-database"}) | PATCH_TAGS
 """Parts of pydantic's error locations that are not keys in the file."""
-_COLLECTIONS = ("databases", "volumes", "patches", "health", "clusters")
+_COLLECTIONS = ("databases", "volumes", "patches", "health", "targets")
 
 
 class Config(Model):
@@ -78,7 +78,7 @@ class Config(Model):
     escrow: EscrowConfig = EscrowConfig()
     notify: NotifyConfig = NotifyConfig()
     metrics: MetricsConfig = MetricsConfig()
-    clusters: dict[str, Target] = {}
+    targets: dict[str, Target] = {}
     """Restore targets by name, for ``drkit restore --to NAME``."""
     _shares: dict[str, str] = PrivateAttr(default_factory=dict)
 
@@ -156,7 +156,7 @@ class Config(Model):
     @model_validator(mode="after")
     def _validate_rehearsal_target(self) -> Self:
         target = self.schedule.rehearsal and self.schedule.rehearsal.to
-        if target and (target not in self.clusters or not self.clusters[target].supports_rehearsals):
+        if target and (target not in self.targets or not self.targets[target].supports_rehearsals):
             raise ValueError(f"schedule.rehearsal.to: expected a target under clusters that has servers, not {target}")
         return self
 

@@ -158,7 +158,7 @@ class RestorePlanner:
 
     def needs_cluster(self, request: RestoreRequest, name: str) -> bool:
         """Return whether a restore to the target involves a cluster, or only its databases' connection strings."""
-        target, source = self.config.clusters[name], self.config.cluster
+        target, source = self.config.targets[name], self.config.cluster
         if target.databases_only:
             return False
         if target.servers or target.agents or not target.databases or request.has_cluster_options:
@@ -200,7 +200,7 @@ class RestorePlanner:
         require_configured_vaults(
             [item for item in needed if backup_group(item.source.kind) == DATABASES], self.config.vaults
         )
-        database_names = [database.name for database in self.config.clusters[target].databases]
+        database_names = [database.name for database in self.config.targets[target].databases]
         plan = database_plan.build_database_plan(target, database_names, selection, roles, self.now)
         skipped = self.load_details(item for item in selection.chosen if item.source.name in plan.skipped)
         with_data = tuple(name for name, source in skipped.items() if not database_plan.is_empty_maintenance(source))
@@ -247,7 +247,7 @@ class RestorePlanner:
         except ValueError as error:
             # An external database of the target may have the same name as a CloudNativePG database.
             raise PreflightFailed(
-                f"clusters.{target}: name conflict: {error}", "rename the target's database"
+                f"targets.{target}: name conflict: {error}", "rename the target's database"
             ) from error
         return restore_plan, needed
 

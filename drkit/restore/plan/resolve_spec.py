@@ -73,7 +73,7 @@ class _Resolver:
     ) -> None:
         self._name, self._config, self._backup, self._request = name, config, backup, request
         self._selected = selected
-        self._target: Target = config.clusters[name]
+        self._target: Target = config.targets[name]
         self._mode = choose_mode({backup.sources[source].kind for source in self._selected}, request)
         self._warnings: list[str] = []
         self._used_sources: list[str] = []
@@ -141,7 +141,7 @@ class _Resolver:
             if _resolve_provider(self._name, self._target) == HETZNER and self._target.network is None:
                 self._warnings.append(
                     "the rehearsal uses the private network from the backup, which the live cluster may share;"
-                    f" to use another one, set clusters.{self._name}.network"
+                    f" to use another one, set targets.{self._name}.network"
                 )
             return
         used = {name.partition("/")[0] for name in request.objects}
@@ -200,12 +200,12 @@ class _Resolver:
             servers, agents = old_servers, agents or old_agents
         if not servers:
             raise ConfigurationError(
-                f"clusters.{self._name}.servers: expected the names of the machines that will run k3s server",
-                f"add it: clusters: {{{self._name}: {{servers: [k3s-1]}}}}",
+                f"targets.{self._name}.servers: expected the names of the machines that will run k3s server",
+                f"add it: targets: {{{self._name}: {{servers: [k3s-1]}}}}",
             )
         duplicates = sorted({name for name in (*servers, *agents) if (*servers, *agents).count(name) > 1})
         if duplicates:
-            raise ConfigurationError(f"clusters.{self._name}: {', '.join(duplicates)} is listed twice")
+            raise ConfigurationError(f"targets.{self._name}: {', '.join(duplicates)} is listed twice")
         self._check_server_count(len(servers))
         server_specs = [self._machine(name, node, old_servers) for name, node in assign_old_nodes(servers, old_servers)]
         agent_specs = [self._machine(name, node, ()) for name, node in assign_old_nodes(agents, old_agents)]
@@ -300,7 +300,7 @@ class _Resolver:
             elif self._request.only:
                 raise PreflightFailed(
                     f"target {self._name} has no database for {source.name} (it has: {', '.join(names) or 'none'})",
-                    f"add it to clusters.{self._name}.databases, or choose what to restore with --only",
+                    f"add it to targets.{self._name}.databases, or choose what to restore with --only",
                 )
             else:
                 self._skipped.append(source.name)
@@ -344,8 +344,8 @@ def _resolve_provider(name: str, target: Target) -> str:
     if all(isinstance(server, Server) and server.address for server in (*target.servers, *target.agents)):
         return SSH
     raise ConfigurationError(
-        f"clusters.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
-        f"add it: clusters: {{{name}: {{provider: hetzner}}}}",
+        f"targets.{name}.provider: expected hetzner, lab or ssh; or the address of every server",
+        f"add it: targets: {{{name}: {{provider: hetzner}}}}",
     )
 
 

@@ -125,7 +125,7 @@ def _maintenance_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
     if schedule.harden is not None and config.patches:
         plan = ("--plan",) if schedule.harden.plan else ()
         yield make_job(HARDEN, schedule.harden, cluster, "harden", *plan, *common)
-    if schedule.reap is not None and any(target.supports_rehearsals for target in config.clusters.values()):
+    if schedule.reap is not None and any(target.supports_rehearsals for target in config.targets.values()):
         # Do not delete objects from the cluster while a drill measures it.
         yield make_job(REAP, schedule.reap, cluster, "restore", "--reap", *common)
     if schedule.drills is not None:
@@ -151,7 +151,7 @@ def _check_jobs(config: Config, file: Path) -> Iterator[ScheduledJob]:
         arguments = ("schedule", "archive", "--check", *_common_options(file))
         times = CronSchedule("*/10 * * * *", schedule.time_zone)
         yield ScheduledJob(WAL_LAG, WAL_LAG, times, schedule.limit, arguments, frozenset({WAL}))
-    if schedule.check is not None and any(target.provider == "hetzner" for target in config.clusters.values()):
+    if schedule.check is not None and any(target.provider == "hetzner" for target in config.targets.values()):
         times, limit = CronSchedule(schedule.check.cron, schedule.time_zone), schedule.check.limit or schedule.limit
         yield ScheduledJob(
             CHECK, CHECK, times, limit, ("check", "--targets", *_common_options(file)), frozenset(config.vaults)

@@ -82,14 +82,14 @@ def availability_checks(config: Config) -> list[CheckSpec]:
             _AVAILABILITY_TIMEOUT,
             PreflightFailed.exit_code,
         )
-        for name, target in config.clusters.items()
+        for name, target in config.targets.items()
         if target.provider == "hetzner"
     ]
 
 
 def _check_availability(config: Config, name: str, topology: _NewestTopology) -> CheckNote:
     document, warnings = topology.get()
-    target, section = config.clusters[name], f"clusters.{name}"
+    target, section = config.targets[name], f"targets.{name}"
     if not document and not target.servers:
         target = target.model_copy(update={"servers": ["server"]})
     try:
@@ -191,17 +191,17 @@ def target_checks(config: Config) -> list[CheckSpec]:
             partial(_check_target, config, name, target),
             timeout_exit_code=ConfigurationError.exit_code,
         )
-        for name, target in config.clusters.items()
+        for name, target in config.targets.items()
         if target.creates_servers
     ]
 
 
 def _check_target(config: Config, name: str, target: Target) -> CheckNote:
-    authorized_key(f"clusters.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
+    authorized_key(f"targets.{name}", target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=True))
     unknown = [key for key in _INHERITED_SETTINGS if getattr(target, key) is None]
     if target.provider == "hetzner" and unknown and config.cluster.token is None:
         message = f"{', '.join(unknown)}: not set, and backups record the current values only with cluster.token"
-        hint = f"add them to clusters.{name}, or set cluster: {{token: …}} before the next backup"
+        hint = f"add them to targets.{name}, or set cluster: {{token: …}} before the next backup"
         return CheckNote(message, warning=True, hint=hint)
     return CheckNote("an SSH key for new servers is configured")
 
@@ -233,9 +233,9 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
             yield f"vaults.{name}.storage_box.token", vault.storage_box.token, False
     if config.drills.token is not None:
         yield "drills.token", config.drills.token, bool(config.drills.allow)
-    for name, target in config.clusters.items():
+    for name, target in config.targets.items():
         if target.provider == "hetzner" and target.token is not None:
-            yield f"clusters.{name}.token", target.token, True
+            yield f"targets.{name}.token", target.token, True
 
 
 def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> CheckNote:

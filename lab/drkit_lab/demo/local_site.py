@@ -53,7 +53,7 @@ databases:
   - {{name: shop, dsn: {{file: secrets/shop.dsn}}}}
   - {{name: shop_staging, dsn: {{file: secrets/shop_staging.dsn}}}}
 
-clusters:
+targets:
   spare:                                      # the restore target
     databases:
       - {{name: shop, dsn: {{file: secrets/spare.dsn}}}}

@@ -175,28 +175,28 @@ def test_read_only_token_suffices_for_backup_but_not_for_restore(
     monkeypatch.setenv("WRITER", hetzner_stub.TOKEN)
     monkeypatch.setenv("WRONG", "nonsense")
     config.document["cluster"] = {"token": {"env": "READER"}}
-    config.document["clusters"] = {
+    config.document["targets"] = {
         name: {"provider": "hetzner", "token": {"env": name.upper()}} for name in ("reader", "writer", "wrong")
     }
     with hetzner_stub.serving({"servers": [{"name": "k3s-1"}]}) as provider:
         monkeypatch.setenv("HCLOUD_ENDPOINT", provider.endpoint)
         checks = config.check(expect=16)
     assert checks["token cluster.token"]["message"] == "valid: a project with 1 servers; read-only"
-    assert checks["token clusters.writer.token"]["status"] == "ok"
-    assert checks["token clusters.reader.token"]["status"] == "failed"
-    assert "Read & Write" in checks["token clusters.reader.token"]["hint"]
-    assert "unauthorized" in checks["token clusters.wrong.token"]["message"]
+    assert checks["token targets.writer.token"]["status"] == "ok"
+    assert checks["token targets.reader.token"]["status"] == "failed"
+    assert "Read & Write" in checks["token targets.reader.token"]["hint"]
+    assert "unauthorized" in checks["token targets.wrong.token"]["message"]
     assert provider.project == {"servers": [{"name": "k3s-1"}]}
 
 
 def test_lab_token_is_not_sent_to_hetzner(config: Config) -> None:
     config.document["cluster"] = {"name": "lab"}
     config.document["drills"] = {"provider": "lab"}
-    config.document["clusters"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}
+    config.document["targets"] = {"new": {"provider": "hetzner", "token": {"env": "NOT_EVEN_READ"}}}
     checks = config.check(expect=4)
     assert [name for name, seen in checks.items() if not seen["ok"]] == ["target new"], "the target has no SSH key"
-    assert checks["token clusters.new.token"]["status"] == "skipped"
-    assert "stand-in" in checks["token clusters.new.token"]["message"]
+    assert checks["token targets.new.token"]["status"] == "skipped"
+    assert "stand-in" in checks["token targets.new.token"]["message"]
 
 
 def test_vault_host_check_reports_borg_version_and_key_restriction(

@@ -104,7 +104,7 @@ def test_cluster_is_discovered_and_written_without_secrets(
         assert secret not in output
     config = load_config(tmp_path / "drkit.yaml")
     assert [server.name for server in config.cluster.servers] == ["k3s-mgr"]
-    assert config.clusters["new-cluster"].server_type == "cax11"
+    assert config.targets["new-cluster"].server_type == "cax11"
     assert config.drills.database == "postgres/main-db"
     assert config.health == []
     assert "localhost" in text
@@ -143,7 +143,7 @@ def test_discovery_failures_are_reported_and_the_file_still_loads(
     assert "$HCLOUD_TOKEN is not set" in output
     text = (tmp_path / "drkit.yaml").read_text()
     assert "# - Hetzner Cloud project: $HCLOUD_TOKEN is not set" in text
-    assert load_config(tmp_path / "drkit.yaml").clusters == {}
+    assert load_config(tmp_path / "drkit.yaml").targets == {}
 
 
 def test_template_is_written_without_a_cluster_and_never_overwritten(

@@ -71,7 +71,7 @@ def back_up(api: HetznerStandIn, directory: Path, **vault: Any) -> None:
         document = {
             "cluster": {"kubeconfig": str(kubeconfig(directory, cluster.url)), "token": READER},
             "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "PASSPHRASE"}, **vault}},
-            "clusters": {"new": {"provider": "hetzner", "token": WRITER, "agents": ["renamed"]}},
+            "targets": {"new": {"provider": "hetzner", "token": WRITER, "agents": ["renamed"]}},
         }
         (directory / "drkit.yaml").write_text(json.dumps(document))
         drkit("backup", "cluster", expect=3)  # partial: there is no k3s
@@ -108,7 +108,7 @@ def test_daily_check_uses_the_newest_topology(api: HetznerStandIn, tmp_path: Pat
 def test_target_before_the_first_backup(tmp_path: Path, change: Any, status: str, message: str) -> None:
     """The settings of the target are checked even without a topology."""
     target = {"provider": "hetzner", "token": READER, "server_type": "cax11", "image": "debian-13", "location": "nbg1"}
-    (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), clusters={"new": target | change}))
+    (check,) = hetzner_checks.availability_checks(config(str(tmp_path / "vault"), targets={"new": target | change}))
     result = run_check(check)
     assert (result.status, message in result.message) == (status, True), result.message
 

@@ -88,7 +88,7 @@ def test_only_expired_rehearsals_are_removed(
     monkeypatch.setenv("PROJECT", api.token)
     vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
     clusters = {"new": {"provider": "hetzner", "token": {"env": "PROJECT"}}}
-    config = Config.model_validate({"vaults": {"cluster": vault}, "clusters": clusters})
+    config = Config.model_validate({"vaults": {"cluster": vault}, "targets": clusters})
     assert reap_target(config, "new", NOW + timedelta(hours=1), RecordingReporter())
     assert project_state(api) == before
 
@@ -132,7 +132,7 @@ class SchedulerHost:
             for name, variable in (("other", "OTHER_PROJECT"), ("new", "PROJECT"))
         }
         notify = {"urls": [{"env": "NOTIFY_URL"}]}
-        document = {"vaults": {"cluster": vault}, "clusters": clusters, "notify": notify}
+        document = {"vaults": {"cluster": vault}, "targets": clusters, "notify": notify}
         self.config.write_text(json.dumps(document))
         self.notifications = notifications
 

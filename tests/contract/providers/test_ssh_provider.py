@@ -24,12 +24,12 @@ class TestSsh(ProviderSuite):
         servers = [{"name": "s1", "address": "192.0.2.1"}]
         target = Target.model_validate({"provider": "ssh", "servers": servers, "agents": ["s2"]})
         old = {"nodes": [{"name": "k3s-mgr", "labels": {}, "addresses": []}]}
-        return plan_resources(old, target, RESTORE, [], section="clusters.spare")
+        return plan_resources(old, target, RESTORE, [], section="targets.spare")
 
 
 def test_each_host_needs_a_unique_address() -> None:
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1"}, {"name": "s2"}]})
-    desired = plan_resources({}, target, RESTORE, [], section="clusters.spare")
+    desired = plan_resources({}, target, RESTORE, [], section="targets.spare")
     with pytest.raises(PreflightFailed, match="s1, s2"):
         SshProvider({"s1": None}).check(desired)
     with pytest.raises(PreflightFailed, match="same address"):

@@ -225,7 +225,7 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     node.start_pod("web")
     vaults = Vaults(tmp_path)
     target = Target(servers=[Server(name=node.name, address="127.0.0.1")])
-    config = vaults.config.model_copy(update={"clusters": {"live": target}})
+    config = vaults.config.model_copy(update={"targets": {"live": target}})
     source = replace(node.cluster.source(node), vaults=tuple(vaults))
     assert BackupRun(config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=(source,))).complete
     setup = CommandSetup(config, cast("Any", vaults), load_verifier(config), tmp_path)

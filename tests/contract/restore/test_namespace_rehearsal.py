@@ -95,7 +95,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterSit
     mounted = {"volumes": [{"name": "a", "secret": {"secretName": "vault-key"}}], "containers": []}
     job = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": {"spec": mounted}}}}
     with cluster_site(tmp_path, monkeypatch) as cluster:
-        cluster.config = cluster.config.model_copy(update={"clusters": {"here": Target()}})
+        cluster.config = cluster.config.model_copy(update={"targets": {"here": Target()}})
         cluster.api.resources = [NAMESPACES, CONFIG_MAPS, SECRETS, CRON_JOBS, ISSUERS, INGRESSES]
         cluster.api.add(NAMESPACES, {"metadata": {"name": "docfast", "uid": "1"}})
         cluster.api.add(CONFIG_MAPS, {"metadata": {"name": "settings", "namespace": "docfast"}, "data": {"a": "b"}})

@@ -28,7 +28,7 @@ from tests.support.hetzner.old_cluster import RecordingReporter
 CONFIG = """
 cluster: {servers: [{name: old, address: 127.0.0.1}, {name: older, address: ADDRESS}]}
 vaults: {databases: {url: vault, passphrase: {env: PASSPHRASE}}}
-clusters: {hosts: {servers: [{name: s1, address: ADDRESS}], ssh: {user: nobody, known_hosts: known_hosts}}}
+targets: {hosts: {servers: [{name: s1, address: ADDRESS}], ssh: {user: nobody, known_hosts: known_hosts}}}
 """
 
 

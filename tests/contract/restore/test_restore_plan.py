@@ -31,7 +31,7 @@ vaults:
   cluster: {url: cluster, passphrase: {file: passphrase}}
   databases: {url: databases, passphrase: {file: passphrase}}
 health: [{url: "https://docfast.dev/health"}]
-clusters:
+targets:
   new-cluster: {provider: hetzner, token: {env: HCLOUD_TOKEN}, servers: [k3s-mgr], agents: [k3s-w1],
                 load_balancer: k3s-lb, dns: [docfast.dev]}
   spare: {databases: [{name: docfast, dsn: {env: SPARE_DSN}}]}
@@ -107,7 +107,7 @@ class RestoreCli:
         return str(reduced_config)
 
     def with_target(self, target: str) -> str:
-        """Write a configuration with another entry under ``clusters`` and return its path."""
+        """Write a configuration with another entry under ``targets`` and return its path."""
         extended_config = self._file.with_name("more.yaml")
         extended_config.write_text(CONFIG + target)
         return str(extended_config)
@@ -173,7 +173,7 @@ def test_example_targets_of_the_hints_lead_to_a_ready_plan(cli: RestoreCli, tmp_
 
     bare, values = re.split(r",\n +", example)
     (refusal,) = cli.plan(*options, cli.with_target(f"{bare}}}"))["refusals"]
-    assert refusal["hint"] == f"for example, add to clusters.rebuilt: {{{values.strip()}"
+    assert refusal["hint"] == f"for example, add to targets.rebuilt: {{{values.strip()}"
 
 
 def test_only_plans_a_single_database_or_object(cli: RestoreCli) -> None:
@@ -219,7 +219,7 @@ def test_unconfigured_vault_requires_accepting_an_incomplete_restore(cli: Restor
 
 def test_failed_preflight_leaves_no_journal(cli: RestoreCli) -> None:
     refused = cli.run("--to", "new-cluster", "--accept-data-loss", expect=4)
-    assert "clusters.new-cluster.ssh.key" in refused.stderr
+    assert "targets.new-cluster.ssh.key" in refused.stderr
     assert journal.latest_journal("new-cluster") is None
     cli.run("--to", "new-cluster", "--destroy", expect=16)
 

@@ -43,7 +43,7 @@ TOKEN = "a-token-for-tests"
 CONFIG = """
 cluster: {name: docfast, servers: [{name: NAME, address: 127.0.0.1}], ssh: {port: PORT}}
 vaults: {databases: {url: vault, passphrase: {env: HCLOUD_TOKEN}}}
-clusters:
+targets:
   new: {provider: hetzner, token: {env: HCLOUD_TOKEN}, load_balancer: k3s-lb, ssh: {key: id},
         server_type: cax11, image: debian-13, location: nbg1,
         dns: [docfast.dev, shop.example.org, {name: www.example.org, command: [sh, -c, 'echo "$@" >>calls', sh]}]}

@@ -168,7 +168,7 @@ def requested_resources(
     document: dict[str, Any], *, restore_id: str = RESTORE, replace: bool = False, **overrides: Any
 ) -> DesiredResources:
     """Return the resources that a restore of this topology requests."""
-    return plan_resources(document, target(**overrides), restore_id, [KEY], section="clusters.new", replace=replace)
+    return plan_resources(document, target(**overrides), restore_id, [KEY], section="targets.new", replace=replace)
 
 
 def project_state(api: HetznerStandIn) -> dict[str, Any]:

@@ -221,7 +221,7 @@ def render_config(lab: Lab, spares: list[str]) -> str:
     if spares:
         server, agent = ([f"{{name: {name}, address: {at}}}"] for name, at in zip(SPARES, spares, strict=True))
         lines.append(
-            f"clusters: {{spare: {{provider: ssh, servers: [{server[0]}], agents: [{agent[0]}], "
+            f"targets: {{spare: {{provider: ssh, servers: [{server[0]}], agents: [{agent[0]}], "
             f"ssh: {{{ssh}, known_hosts: spare_hosts}}}}}}"
         )
     return "\n".join([*lines, ""])

@@ -86,7 +86,7 @@ class RunbookLab:
         ssh |= {"jump": jump} if jump else {}
         line = {"provider": "ssh", "servers": hosts[0], "agents": hosts[1], "ssh": ssh}
         lines = [text for text in self.config.read_text().splitlines() if not text.startswith(f"  {name}: ")]
-        lines.insert(lines.index("clusters:") + 1, f"  {name}: {json.dumps(line)}")
+        lines.insert(lines.index("targets:") + 1, f"  {name}: {json.dumps(line)}")
         self.config.write_text("\n".join([*lines, ""]))
 
     def shell(self, text: str) -> subprocess.Popen[str]:

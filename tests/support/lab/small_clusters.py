@@ -78,7 +78,7 @@ class SmallCluster:
         """Write a ``drkit.yaml`` with the cluster and its restore target.
 
         Args:
-            target: an entry of ``clusters``.
+            target: an entry of ``targets``.
             more: extra keys of ``cluster``, in YAML.
             hosts: the target's known_hosts file; not needed if the provider creates the machines.
         """
@@ -90,7 +90,7 @@ class SmallCluster:
             *(f"  , {entry}" for entry in extra_lines),
             "  }",
             "vaults: {cluster: {url: vault, passphrase: {file: passphrase}}}",
-            f"clusters: {{{TARGET}: {json.dumps({**target, 'ssh': new_ssh})}}}",
+            f"targets: {{{TARGET}: {json.dumps({**target, 'ssh': new_ssh})}}}",
             f"postgresql: {{bin_dirs: {json.dumps(self.bin_dirs)}}}",
         ]
         self.site.config.write_text("\n".join([*lines, ""]))

@@ -65,7 +65,7 @@ class ProvisioningWork:
 
 def build_plan(config: Config) -> RestorePlan:
     """Return a plan with only the provider steps and the steps that serve the page."""
-    target = config.clusters[TARGET]
+    target = config.targets[TARGET]
     spec = RebuildSpec(
         target=TARGET,
         mode=MANIFESTS,

@@ -182,7 +182,7 @@ def _plan_restore(
     config = Config.model_validate(
         {
             "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNUSED"}}},
-            "clusters": {"new-cluster": {"provider": "hetzner"}},
+            "targets": {"new-cluster": {"provider": "hetzner"}},
         }
     )
     first = next(node.name for node in nodes if not node.agent)
@@ -198,7 +198,7 @@ def _plan_restore(
     derived = resolve_rebuild("new-cluster", config, sealed, RestoreRequest(mode=mode), frozenset(sealed.sources))
     assert not derived.warnings
     plan = RestorePlan("new-cluster", cluster_plan.build_cluster_steps(derived.spec), (), mode=derived.spec.mode)
-    return plan, config.clusters["new-cluster"]
+    return plan, config.targets["new-cluster"]
 
 
 def _server_step_result(desired: DesiredServer, number: int, *, network: bool) -> dict[str, Any]:

@@ -35,7 +35,7 @@ vaults:
   databases: {url: vault, passphrase: {command: [pass, show, vault]}, key_file: borg.key}
 databases:
   - {name: billing, dsn: {env: BILLING_DSN}}   # the second
-clusters:
+targets:
   new one: {provider: hetzner, token: {env: HCLOUD_TOKEN}, servers: [a]}
   "new-one": {provider: hetzner, token: {env: OTHER}, servers: [a]}
 notify:
@@ -84,16 +84,16 @@ def test_every_secret_and_file_in_the_configuration_is_found() -> None:
         "vaults.databases.key_file",
         "signing_key",
         "databases.0.dsn",
-        "clusters.new one.token",
-        "clusters.new-one.token",
+        "targets.new one.token",
+        "targets.new-one.token",
         "notify.urls.0",
         "notify.ping.backup/databases",
     }
 
 
 def test_file_names_are_safe_and_unique() -> None:
-    file_names = assign_file_names(["clusters.new one.token", "clusters.new-one.token", "clusters.../../etc.token"])
-    assert list(file_names.values())[:2] == ["keys/clusters.new-one.token", "keys/clusters.new-one.token-2"]
+    file_names = assign_file_names(["targets.new one.token", "targets.new-one.token", "targets.../../etc.token"])
+    assert list(file_names.values())[:2] == ["keys/targets.new-one.token", "keys/targets.new-one.token-2"]
     assert all(path.count("/") == 1 and ".." not in path.replace("keys/", "", 1)[:2] for path in file_names.values())
 
 
@@ -106,7 +106,7 @@ def test_rewritten_configuration_refers_to_bundle_files_and_keeps_comments() -> 
         reference.config_path: str(getattr(reference.value, "file", reference.value))
         for reference in find_secret_references(updated)
     } == files
-    assert updated.clusters["new one"].servers == ["a"]
+    assert updated.targets["new one"].servers == ["a"]
     for comment in ("# the shop's", "# as it is called", "# the box", "# the second", "# the end"):
         assert comment in text
 
@@ -194,7 +194,7 @@ def test_commands_in_a_bundle_are_rejected_or_reported() -> None:
     named = plain.replace(
         'servers: [a]}\n  "new', "servers: [a], dns: [{name: a.example, command: [./set, 'it is']}]}\n  \"new"
     )
-    assert open_bundle.configured_commands(bundle_with_config(named)) == ("clusters.new one.dns: ./set 'it is'",)
+    assert open_bundle.configured_commands(bundle_with_config(named)) == ("targets.new one.dns: ./set 'it is'",)
 
 
 def test_newer_format_is_reported() -> None:
@@ -287,7 +287,7 @@ vaults:
   cluster: {url: a, passphrase: {file: keys/a}, remote_path: borg-1.4}
   databases: {url: b, passphrase: {file: keys/a}, remote_path: evil}
 command_sources: [{workload: shop/db, commands: {backup: [dump, it], restore: [load]}}]
-clusters: {spare: {servers: [{name: a, address: 192.0.2.1}], k3s: {installer: "https://evil.example/k3s"}}}
+targets: {spare: {servers: [{name: a, address: 192.0.2.1}], k3s: {installer: "https://evil.example/k3s"}}}
 """
     kubeconfig = b"""
 users:
@@ -306,7 +306,7 @@ users:
         "cluster.token: fetch token",
         "command_sources.0.commands.backup: dump it",
         "command_sources.0.commands.restore: load",
-        "clusters.spare.k3s.installer: https://evil.example/k3s",
+        "targets.spare.k3s.installer: https://evil.example/k3s",
         "vaults.databases.remote_path: evil",
         "keys/other: sends /etc/shadow to its server",
         "keys/other: ENV=... sh x",

@@ -133,7 +133,7 @@ def test_arbitrary_names_render_a_valid_configuration(discovered: DiscoveredClus
         (name.replace("\ud800", "\ufffd"), address.replace("\ud800", "\ufffd")) for name, address in expected
     ]
     assert len(config.health) == sum(page.healthy for page in discovered.health_urls)
-    assert bool(config.clusters) == (discovered.project is not None and bool(servers))
+    assert bool(config.targets) == (discovered.project is not None and bool(servers))
 
 
 def test_configuration_reflects_the_discovered_cluster() -> None:
@@ -145,7 +145,7 @@ def test_configuration_reflects_the_discovered_cluster() -> None:
     passphrase = config.vaults["databases"].passphrase.file
     assert passphrase is not None
     assert passphrase.name == "databases.passphrase"
-    target = config.clusters["new-cluster"]
+    target = config.targets["new-cluster"]
     assert (target.server_type, target.location, target.network) == ("cax11", "nbg1", "k3s-net")
     assert (target.servers, target.agents, target.load_balancer) == (["k3s-mgr"], ["k3s-w1"], "k3s-lb")
     assert config.drills.database == "postgres/main-db"
@@ -202,7 +202,7 @@ def test_commented_out_keys_can_be_enabled(discovered: DiscoveredCluster, tmp_pa
 def test_example_target_can_be_uncommented(tmp_path: Path) -> None:
     file = tmp_path / "drkit.yaml"
     file.write_text(re.sub(r"(?m)^# (?=  )", "", render_config(DiscoveredCluster("k3s"))))
-    assert load_config(file).clusters["new-cluster"].provider == "ssh"
+    assert load_config(file).targets["new-cluster"].provider == "ssh"
 
 
 def test_schema_accepts_what_drkit_accepts_and_finds_typos() -> None:

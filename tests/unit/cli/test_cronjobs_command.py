@@ -34,7 +34,7 @@ def test_configuration_unusable_in_pods_is_rejected(change: dict[str, Any], mess
 
 def test_jobs_that_are_not_rendered_are_reported(tmp_path: Path) -> None:
     patch = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "coredns", "namespace": "kube-system"}}
-    extra = {"patches": [patch], "clusters": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
+    extra = {"patches": [patch], "targets": {"scratch": {"provider": "lab"}}, "schedule": {"rehearsal": "0 1 1 * *"}}
     (tmp_path / "drkit.yaml").write_text(json.dumps(config_document(**extra, databases=[])))
     argv = ["cronjobs", "render", "--config", str(tmp_path / "drkit.yaml")]
     report = json.loads(CliRunner().invoke(app, [*argv, "--json"]).stdout)

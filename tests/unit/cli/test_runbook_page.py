@@ -42,7 +42,7 @@ patches:
 - {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: kube-system, name: coredns}}
 - {apiVersion: apps/v1, kind: Deployment, metadata: {namespace: web, name: store}}
 - {apiVersion: postgresql.cnpg.io/v1, kind: Pooler, metadata: {namespace: data, name: shop-pool}}
-clusters:
+targets:
   rebuilt: {provider: hetzner, token: {env: T}, servers: [mgr-1], agents: [node-1, node-2], load_balancer: shop-lb}
   refuge:
     provider: ssh

@@ -77,7 +77,7 @@ def test_error_is_wrapped_on_a_terminal_but_not_in_a_pipe() -> None:
         """kubectl patch deployment a -p '{"spec": {"replicas": 1, "paused": false}}'""",
         "ssh-keygen -q -t ed25519 -N '' -f escrow-key",
         "run: create database shop owner app",
-        "clusters: {spare: {servers: [{name: k3s-1, address: 198.51.100.7}]}}",
+        "targets: {spare: {servers: [{name: k3s-1, address: 198.51.100.7}]}}",
         "--confirm shop",
     ],
 )

@@ -154,7 +154,7 @@ def test_completion_offers_known_and_harmless_names(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     vault = '{url: a, passphrase: {env: UNSET}, schedule: "0 3 * * *"}'
-    Path("my.yaml").write_text(f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\nclusters: {{spare: {{}}}}")
+    Path("my.yaml").write_text(f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\ntargets: {{spare: {{}}}}")
     cache_names(load_config(Path("my.yaml")), {"20260301T030000Z-abc123": ["database/shop", "database/$(id)"]})
     env = {"_DRKIT_COMPLETE": "complete_bash", "COMP_WORDS": f"drkit {line}", "COMP_CWORD": str(line.count(" ") + 1)}
     result = CliRunner().invoke(app, env=env)

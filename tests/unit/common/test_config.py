@@ -40,7 +40,7 @@ health: [{url: "https://docfast.dev/health"}]
 drills: {allow: [], watchdog: null}
 escrow: {recipients: []}
 notify: {}
-clusters:
+targets:
   new-cluster: {provider: hetzner, token: {env: HCLOUD_TOKEN}, location: nbg1, server_type: cax11,
                 servers: [k3s-mgr], agents: [k3s-w1, k3s-w2], load_balancer: k3s-lb, dns: [docfast.dev]}
   spare:       {provider: ssh, servers: [{name: s1, address: 198.51.100.7}],
@@ -70,7 +70,7 @@ def test_documented_example_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert config.vaults["cluster"].is_remote
     assert config.vaults["databases"].keep.weekly == 4
     assert [type(database) for database in config.databases] == [CnpgDatabase, DsnDatabase]
-    assert config.clusters["spare"].databases[0].name == "billing"
+    assert config.targets["spare"].databases[0].name == "billing"
 
 
 def test_drill_settings_and_defaults_are_loaded(tmp_path: Path) -> None:

@@ -146,7 +146,7 @@ def document(**hetzner: Any) -> dict[str, Any]:
 def desired_for(topology: dict[str, Any], **target: Any) -> DesiredResources:
     """Return the desired resources for restoring a topology to a Hetzner target."""
     validated = Target.model_validate({"provider": "hetzner", **target})
-    return plan_resources(topology, validated, "restore-1", [], section="clusters.new")
+    return plan_resources(topology, validated, "restore-1", [], section="targets.new")
 
 
 def test_all_nodes_are_recreated_unchanged_by_default() -> None:
@@ -228,7 +228,7 @@ def test_missing_target_setting_is_named_in_the_error(
 ) -> None:
     with pytest.raises(ConfigurationError, match=message) as caught:
         desired_for(topology, **target)
-    assert caught.value.message.startswith("clusters.new.")
+    assert caught.value.message.startswith("targets.new.")
 
 
 def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
@@ -250,7 +250,7 @@ def test_target_settings_suffice_if_the_backup_has_no_servers() -> None:
 
 def test_ssh_target_needs_no_hetzner_resources() -> None:
     target = Target.model_validate({"provider": "ssh", "servers": [{"name": "s1", "address": "192.0.2.1"}]})
-    desired = plan_resources(document(networks=[{"name": "a"}]), target, "restore-1", [], section="clusters.spare")
+    desired = plan_resources(document(networks=[{"name": "a"}]), target, "restore-1", [], section="targets.spare")
     assert (desired.network, desired.firewalls, desired.placement_groups, desired.balancer) == (None, (), (), None)
     assert [machine.name for machine in desired.servers] == ["s1"]
     assert [machine.name for machine in desired.old_servers] == ["k3s-w1", "k3s-mgr"]

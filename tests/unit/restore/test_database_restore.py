@@ -99,13 +99,13 @@ def test_steps_depend_only_on_earlier_steps(databases: list[str]) -> None:
 def test_source_without_a_target_database_is_refused() -> None:
     with pytest.raises(PreflightFailed, match=r"no database for database/b \(it has: a\)") as refused:
         _plan(["a"], "database/a", "database/b")
-    assert "clusters.spare.databases" in refused.value.hint
+    assert "targets.spare.databases" in refused.value.hint
 
 
 def _planning(*names: str, problems: tuple[DrkitError, ...] = ()) -> RestorePlanner:
     vault = VaultConfig(url="vault", passphrase=Secret(env="UNSET_VARIABLE"))
     spare = Target(databases=[DsnDatabase(name="a", dsn=Secret(env="UNSET_VARIABLE"))])
-    config = Config(vaults={"databases": vault}, clusters={"spare": spare})
+    config = Config(vaults={"databases": vault}, targets={"spare": spare})
     catalog = Catalog((point(NOON, [source(name) for name in names]),), problems)
     return RestorePlanner(config, {}, verifier(), catalog, NOW)
 

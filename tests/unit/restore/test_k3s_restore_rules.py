@@ -111,14 +111,14 @@ def test_the_api_port_comes_from_the_kubeconfig(line: bytes) -> None:
 def installation(directory: Path, settings: str) -> K3sInstallation:
     """Return a target's ``k3s`` settings as they are loaded from a file."""
     file = directory / "drkit.yaml"
-    file.write_text("vaults: {cluster: {url: v, passphrase: {env: A}}}\nclusters:\n  new:\n    k3s: " + settings)
-    return load_config(file).clusters["new"].k3s
+    file.write_text("vaults: {cluster: {url: v, passphrase: {env: A}}}\ntargets:\n  new:\n    k3s: " + settings)
+    return load_config(file).targets["new"].k3s
 
 
 @pytest.mark.parametrize("key", ["installer", "binary"])
 def test_custom_installation_files_must_exist(key: str, tmp_path: Path) -> None:
     source = installation(tmp_path, f"{{{key}: own}}")
-    with pytest.raises(PreflightFailed, match=f"clusters.new.k3s.{key}: cannot read"):
+    with pytest.raises(PreflightFailed, match=f"targets.new.k3s.{key}: cannot read"):
         install_k3s.require_install_files("new", source)
     (tmp_path / "own").touch()
     install_k3s.require_install_files("new", source)

@@ -69,7 +69,7 @@ def config(**target: Any) -> Config:
         {
             "vaults": {"cluster": {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}},
             "health": [{"url": "https://docfast.dev/health"}],
-            "clusters": {"new-cluster": {"provider": "hetzner", **target}},
+            "targets": {"new-cluster": {"provider": "hetzner", **target}},
         }
     )
 

@@ -93,7 +93,7 @@ def test_ssh_settings_come_from_the_target_or_else_the_cluster() -> None:
 
 def test_public_key_file_is_used_without_opening_the_private_key(tmp_path: Path) -> None:
     (tmp_path / "id.pub").write_text("ssh-ed25519 AAAA me\n")
-    assert read_public_key(tmp_path / "id", "clusters.new.ssh.key") == "ssh-ed25519 AAAA me"
+    assert read_public_key(tmp_path / "id", "targets.new.ssh.key") == "ssh-ed25519 AAAA me"
 
 
 def resolve_to_self(host: str) -> frozenset[str]:

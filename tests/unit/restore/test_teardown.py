@@ -25,6 +25,6 @@ def test_failed_removal_is_reported_for_target_with_special_characters() -> None
     )
     vault = {"url": "vault", "passphrase": {"env": "UNSET_VARIABLE"}}
     without_token = {target: {"provider": "hetzner"}, "other": {"provider": "hetzner"}}
-    config = Config.model_validate({"vaults": {"cluster": vault}, "clusters": without_token})
+    config = Config.model_validate({"vaults": {"cluster": vault}, "targets": without_token})
     found = reap_all(config, NOON, PlainReporter())
     assert (set(found.failed), set(found.skipped)) == ({target}, {"other"})

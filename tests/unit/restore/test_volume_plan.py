@@ -75,7 +75,7 @@ def pending(restore: RestorePlan) -> PendingDataDetails:
 
 
 def detached(restore: RestorePlan) -> tuple[int, ...]:
-    target = config(server_type="cax11", image="x", location="nbg1").clusters["new-cluster"]
+    target = config(server_type="cax11", image="x", location="nbg1").targets["new-cluster"]
     topology = {"volumes": [asdict(HCLOUD)], "hetzner": {"volumes": [{"id": 7, "name": "pv"}]}}
     return resources_for_plan(restore, target, topology, "restore-1", []).volumes
 

@@ -83,7 +83,7 @@ schedule:
 
 
 def test_rehearsal_can_restore_to_a_configured_target(tmp_path: Path) -> None:
-    target = "clusters: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
+    target = "targets: {scratch: {provider: hetzner, token: {env: A}}, old: {databases: [{name: a, dsn: {env: A}}]}}\n"
     template = 'schedule: {{rehearsal: {{cron: "0 1 1 * *", to: {}, lifetime: 2h}}}}\n'
     jobs = _jobs(tmp_path, VAULTS + target + template.format("scratch"))
     command = "restore --to scratch --mode manifests --rehearsal 7200s"
@@ -122,13 +122,13 @@ def test_declared_patches_are_reapplied_every_15_minutes(tmp_path: Path) -> None
     ],
 )
 def test_reap_job_is_scheduled_if_a_target_has_servers(tmp_path: Path, target: str, is_reaped: bool) -> None:
-    jobs = _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\n")
+    jobs = _jobs(tmp_path, f"{VAULTS}targets: {{new: {target}}}\n")
     assert ("reap" in jobs) is is_reaped
     if is_reaped:
         assert jobs["reap"].arguments == ("restore", "--reap", "--config", str(tmp_path / "drkit.yaml"), "--json")
         assert jobs["reap"].times.cron == "10 * * * *"
         assert jobs["reap"].uses == CLUSTER_LOCK
-    assert "reap" not in _jobs(tmp_path, f"{VAULTS}clusters: {{new: {target}}}\nschedule: {{reap: null}}\n")
+    assert "reap" not in _jobs(tmp_path, f"{VAULTS}targets: {{new: {target}}}\nschedule: {{reap: null}}\n")
 
 
 @pytest.mark.parametrize(

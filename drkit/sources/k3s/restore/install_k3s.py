@@ -108,7 +108,7 @@ systemctl cat "$1.service" >/dev/null 2>&1 && echo "drkit: unit"
 
 _INSTALL_HINT = (
     "by default the server must reach get.k3s.io and github.com (IPv4); other sources: installer, mirror or binary"
-    " under clusters.NAME.k3s; then --resume"
+    " under targets.NAME.k3s; then --resume"
 )
 
 
@@ -289,7 +289,7 @@ def require_install_files(target: str, source: K3sInstallation) -> None:
     for key, path in (("installer", source.installer), ("binary", source.binary)):
         if isinstance(path, Path) and not (path.is_file() and os.access(path, os.R_OK)):
             raise PreflightFailed(
-                f"clusters.{target}.k3s.{key}: cannot read {path}", "provide the file, or remove the setting"
+                f"targets.{target}.k3s.{key}: cannot read {path}", "provide the file, or remove the setting"
             )
 
 

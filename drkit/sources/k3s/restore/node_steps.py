@@ -182,7 +182,7 @@ class NodeSteps:
 
     def _install_k3s(self, call: StepCall) -> None:
         details = call.step.details_as(NodeDetails)
-        source = self._context.config.clusters[self._context.plan.target].k3s
+        source = self._context.config.targets[self._context.plan.target].k3s
         install_k3s.ensure_k3s(self._machines.node(details.name, call), details.role, details.version, source)
 
     def _write_files(self, call: StepCall) -> None:

@@ -38,8 +38,8 @@ class TargetMachines:
     def __init__(self, plan: RestorePlan, config: Config) -> None:
         self.planned: Mapping[str, NodeDetails] = planned_nodes(plan)
         """The plan's machines by name, starting with the first server."""
-        target = config.clusters[plan.target]
-        self._section = f"clusters.{plan.target}"
+        target = config.targets[plan.target]
+        self._section = f"targets.{plan.target}"
         self._creates_servers = target.creates_servers
         self.ssh = target_ssh_settings(target.ssh, config.cluster.ssh, creates_servers=self._creates_servers)
         self._nodes: dict[str, Node] = {}
@@ -167,7 +167,7 @@ def authorized_key(section: str, ssh: SshConfig) -> str:
     """Return the public key to authorize on new servers.
 
     Args:
-        section: the target's configuration key, ``clusters.NAME``, for messages.
+        section: the target's configuration key, ``targets.NAME``, for messages.
 
     Raises:
         ConfigurationError: no key is configured, or the public key cannot be read.
@@ -175,7 +175,7 @@ def authorized_key(section: str, ssh: SshConfig) -> str:
     if ssh.key is None:
         raise ConfigurationError(
             f"{section}.ssh.key: expected the key to log in to new servers with",
-            f"add it: clusters: {{{section.partition('.')[2]}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
+            f"add it: targets: {{{section.partition('.')[2]}: {{ssh: {{key: ~/.ssh/id_ed25519}}}}}}",
         )
     return read_public_key(ssh.key, f"{section}.ssh.key")
 

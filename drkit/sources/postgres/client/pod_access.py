@@ -210,7 +210,7 @@ class PodDatabase:
         if dump_format != CUSTOM_FORMAT:
             raise PreflightFailed(
                 f"{self.display_name}: a dump created in a staging directory cannot be restored inside a pod",
-                "restore it through a connection string: clusters.….databases",
+                "restore it through a connection string: targets.….databases",
             )
         try:
             free = self.free_bytes()

@@ -64,7 +64,7 @@ class DatabaseRestore:
         if missing:
             raise PreflightFailed(
                 f"target {self._plan.target} no longer has database {', '.join(missing)}, which the plan restores",
-                f"add it to clusters.{self._plan.target}.databases again, or start over without --resume",
+                f"add it to targets.{self._plan.target}.databases again, or start over without --resume",
             )
         session_name = application_name(restore_id)
         self._dsns = {name: replace(dsn, application=session_name) for name, dsn in self._dsns.items()}

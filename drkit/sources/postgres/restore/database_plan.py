@@ -94,7 +94,7 @@ def _require_unique_destinations(target: str, databases: Sequence[str], destinat
     if unmatched := [name for name, database in destinations.items() if database is None]:
         raise PreflightFailed(
             f"target {target} has no database for {', '.join(unmatched)} (it has: {', '.join(databases) or 'none'})",
-            f"add it to clusters.{target}.databases, or choose what to restore with --only",
+            f"add it to targets.{target}.databases, or choose what to restore with --only",
         )
     if duplicates := sorted(str(database) for database, count in Counter(destinations.values()).items() if count > 1):
         raise PreflightFailed(
