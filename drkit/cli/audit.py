@@ -18,11 +18,9 @@ from drkit.cli.common import (
     print_lines,
     print_table,
     reporter,
-    set_up,
     show_json,
     write_report,
 )
-from drkit.cli.completion import complete_points
 
 if TYPE_CHECKING:
     from drkit.audit.evaluate import AuditResult
@@ -47,7 +45,6 @@ def audit(
         typer.Option(
             "--point",
             metavar="ID",
-            autocompletion=complete_points,
             help="Audit a recovery point (id or latest) instead of the live cluster.",
         ),
     ] = "",
@@ -115,18 +112,19 @@ def _run_audit(config_file: Path | None, point: str, what_if: str) -> AuditResul
     from drkit.audit.from_recovery_point import select_audit_point, snapshot_from_point
     from drkit.common.clock import SystemClock
     from drkit.vault.points.catalog import read_catalog
+    from drkit.vault.site import open_site
     from drkit_lab.balancer_checks import read_lab_health_checks
 
-    setup = set_up(config_file)
-    config = setup.config
+    site = open_site(config_file)
+    config = site.config
     if point:
-        catalog = read_catalog(config.cluster.name, setup.vaults, setup.verifier)
+        catalog = read_catalog(config.cluster.name, site.vaults, site.verifier)
         recovery_point = select_audit_point(catalog, point)
         with reporter() as progress:
-            archived = snapshot_from_point(recovery_point, setup.vaults, setup.verifier, progress.warn)
+            archived = snapshot_from_point(recovery_point, site.vaults, site.verifier, progress.warn)
         return run_audit(archived, config.cluster.name, recovery_point.id, what_if)
     snapshot = collect_snapshot(config, SystemClock().now())
-    snapshot = with_backups(snapshot, config, setup.vaults, setup.verifier)
+    snapshot = with_backups(snapshot, config, site.vaults, site.verifier)
     return run_audit(snapshot, config.cluster.name, "live", what_if, read_lab_health_checks(config))
 
 

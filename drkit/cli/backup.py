@@ -20,12 +20,10 @@ from drkit.cli.common import (
     print_line,
     print_lines,
     print_table,
-    read_own_config,
     reporter,
     require_cluster_name,
     show_json,
 )
-from drkit.cli.completion import cache_names
 from drkit.common.errors import BackupFailed, DrkitError, UsageError
 from drkit.common.text_format import printable
 
@@ -62,6 +60,8 @@ def backup(
     as_json: JsonOption = False,
 ) -> None:
     """Back up the cluster or database as a signed recovery point."""
+    from drkit.vault.site import read_own_config
+
     config, _ = read_own_config(config_file, claim_name=True)
     if (final and reopen) or ((final or reopen) and what not in {None, BackupScope.DATABASES}):
         raise UsageError("expected either --final or --reopen, for everything or for databases")
@@ -99,7 +99,6 @@ def back_up(
         else:
             print_line(f"nothing to back up: cluster {config.cluster.name} has no databases")
         return
-    cache_names(config, {outcome.descriptor.id: [source.name for source in outcome.descriptor.sources]}, add=True)
     sealed = config.sealing != "later"
     _print_outcome(outcome, wal_results, as_json=as_json, sealed=sealed)
     if sealed and not as_json:

@@ -15,7 +15,6 @@ from drkit.cli.common import (
     is_verbose,
     print_line,
     print_lines,
-    read_own_config,
     show_json,
 )
 from drkit.common.redaction import mask
@@ -55,6 +54,7 @@ def check(
     and skipped checks do not affect it.
     """
     from drkit.setup.checks.all_checks import accept_vault_host_keys, run_all_checks, run_target_checks
+    from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
     if accept_host_key:

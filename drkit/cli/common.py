@@ -8,16 +8,15 @@ import os
 import shutil
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, ParamSpec, TypeVar
 
 import typer
 from typer._click import Command
 
-from drkit.cli.completion import cache_names
 from drkit.common import shutdown
 from drkit.common.config_option import add_config_option, suggesting_config
 from drkit.common.errors import EXIT_CODES, NOT_SAFE, DrkitError, Interrupted, PreflightFailed, UsageError
@@ -25,13 +24,9 @@ from drkit.common.redaction import mask, mask_credentials, mask_document
 from drkit.common.text_format import fit_table, printable, printable_json, printable_lines, wrap_text
 
 if TYPE_CHECKING:
-    from drkit.common.config.model import Config
     from drkit.common.progress import JsonReporter, PlainReporter, TerminalReporter
     from drkit.service.monitor.status_assessment import StatusAssessment
-    from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
-    from drkit.vault.borg import BorgVault
-    from drkit.vault.points.catalog import Catalog
-    from drkit.vault.points.signing import Verifier
+    from drkit.vault.site import Site
 
 
 P = ParamSpec("P")
@@ -77,92 +72,7 @@ def exit_codes_help(*codes: int) -> str:
     return f"Exit codes: {listing}"
 
 
-@dataclass(frozen=True)
-class CommandSetup:
-    """The configuration, vaults and signature verifier that most commands need."""
-
-    config: Config
-    vaults: Mapping[str, BorgVault]
-    verifier: Verifier
-    file: Path
-
-    def vault(self, name: str) -> BorgVault:
-        """Return the vault that the user named.
-
-        Raises:
-            UsageError: the vault is not configured.
-        """
-        if name not in self.vaults:
-            raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
-        return self.vaults[name]
-
-    def continuous_status(self) -> tuple[ContinuousStatus, ...]:
-        """Return the recovery periods and the lag of each source with ``continuous: true``."""
-        if not self.config.wal_databases:
-            return ()
-        from drkit.common.clock import SystemClock
-        from drkit.sources.postgres.wal.wal_archive import WalArchive
-        from drkit.sources.postgres.wal.wal_maintenance import continuous_status
-
-        return continuous_status(WalArchive(self.config, self.vaults, reporter()), SystemClock().now())
-
-    def read_catalog(self, *, from_vault: str = "") -> Catalog:
-        """Read the catalog, and classify missing archives as pruned or lost.
-
-        Args:
-            from_vault: use only this vault's copy of the sources that are backed up to it.
-        """
-        from drkit.vault.points.catalog import read_catalog
-        from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
-
-        if from_vault:
-            self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
-        listing = read_catalog(self.config.cluster.name, self.vaults, self.verifier)
-        listing = explain_missing_archives(
-            listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
-        )
-        cache_names(self.config, {point.id: [source.name for source in point.sources] for point in listing.points})
-        return listing.from_vault(from_vault) if from_vault else listing
-
-
-def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tuple[Config, Path]:
-    """Return the configuration and its file, for a command that uses the records under ``cluster.name``."""
-    from drkit.common.config.loader import find_config, load_config
-    from drkit.common.config.setup_names import require_own_name
-
-    file = find_config(config_file)
-    config = load_config(file)
-    require_own_name(config, file, claim=claim_name)
-    return config, file
-
-
-def set_up(
-    config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None, uses_records: bool = False
-) -> CommandSetup:
-    """Load the configuration and the trusted keys, and open the vaults.
-
-    Args:
-        config_file: None searches the default locations.
-        pruning: whether to use each vault's ``prune_key``.
-        lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
-        uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
-    """
-    from drkit.common.config.loader import find_config, load_config
-    from drkit.vault.borg import open_vaults
-    from drkit.vault.points.signing import load_verifier
-
-    file = find_config(config_file)
-    config = read_own_config(file)[0] if uses_records else load_config(file)
-    if lock_wait is not None:
-        capped = {
-            name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
-            for name, vault in config.vaults.items()
-        }
-        config = config.model_copy(update={"vaults": capped})
-    return CommandSetup(config, open_vaults(config, pruning=pruning), load_verifier(config), file)
-
-
-def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitError | None]:
+def read_cluster_status(site: Site) -> tuple[StatusAssessment, DrkitError | None]:
     """Return the cluster's status, and the error if no vault could be read."""
     from drkit.common.clock import SystemClock
     from drkit.common.config.loader import read_config_text
@@ -170,21 +80,22 @@ def read_cluster_status(setup: CommandSetup) -> tuple[StatusAssessment, DrkitErr
     from drkit.service.monitor.status_assessment import assess_status
     from drkit.service.monitor.status_facts import gather_facts
     from drkit.service.schedule import job_records
+    from drkit.sources.postgres.wal.wal_maintenance import read_continuous_status
     from drkit.vault.points import catalog
     from drkit.vault.points.archive_names import slug
     from drkit.vault.points.missing_archives import read_all_recorded_archives
 
     # Read the records first: a backup sealed after the vaults were listed would look missing.
-    recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
-    listings = catalog.list_vaults(slug(setup.config.cluster.name), setup.vaults)
+    recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
+    listings = catalog.list_vaults(slug(site.config.cluster.name), site.vaults)
     now = SystemClock().now()
-    job_states = job_records.read_job_facts(setup.config, setup.file, now)
-    escrow_state = status_facts.read_escrow_facts(setup.config, read_config_text(setup.file))
-    collected = gather_facts(
-        setup.config, setup.vaults, setup.verifier, recorded, listings, now, job_states, escrow_state
-    )
+    job_states = job_records.read_job_facts(site.config, site.file, now)
+    escrow_state = status_facts.read_escrow_facts(site.config, read_config_text(site.file))
+    collected = gather_facts(site.config, site.vaults, site.verifier, recorded, listings, now, job_states, escrow_state)
     collected = replace(
-        collected, scheduler=job_records.read_scheduler_facts(setup.config), continuous=setup.continuous_status()
+        collected,
+        scheduler=job_records.read_scheduler_facts(site.config),
+        continuous=read_continuous_status(site, reporter()),
     )
     return assess_status(collected), listings.fatal_error
 
@@ -303,9 +214,11 @@ def _print_error(message: str, hint: str = "", *, prefix: str = "", code: int | 
         print_notice(f"hint: {add_config_option(hint)}")
 
 
-def show_json(document: dict[str, Any]) -> None:
-    """Print the command's JSON document to stdout, with secrets masked."""
-    print(printable_json(mask_document(document)), flush=True)
+def show_json(result: object) -> None:
+    """Print the command's result to stdout as JSON, with secrets masked."""
+    from drkit.common.values import to_document
+
+    print(printable_json(mask_document(to_document(result))), flush=True)
 
 
 def write_report(path: Path, text: str) -> None:

@@ -1,13 +1,12 @@
-"""Shell completion of recovery points, sources, targets, vaults, jobs, modes, runbooks and scenarios.
+"""Shell completion of targets, vaults, jobs, modes, runbooks and scenarios.
 
-Pressing Tab never opens a vault or fetches a secret. Points and sources are those that the last command saw.
+Pressing Tab never opens a vault or fetches a secret.
 """
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,29 +20,7 @@ if TYPE_CHECKING:
 
 
 _SAFE_NAME = re.compile(r"\w[\w./-]*")
-"""Shells evaluate completions, and an attacker can choose a database's name."""
-
-
-def cache_names(config: Config, sources_by_point: Mapping[str, Iterable[str]], *, add: bool = False) -> None:
-    """Replace or extend the points and sources that are completed. A cache that cannot be written is ignored."""
-    from drkit.common import state
-
-    with suppress(OSError):
-        cached = state.read_strings(_cache_file(config))
-        names = {point: " ".join(_safe_names(sources)) for point, sources in sources_by_point.items()}
-        if names != cached:
-            state.write_durably(_cache_file(config), json.dumps(cached | names if add else names))
-
-
-def complete_points(ctx: typer.Context) -> list[str]:
-    """Return ``latest`` and the known point ids."""
-    return ["latest", *_safe_names(_cached_names(ctx))]
-
-
-def complete_sources(ctx: typer.Context) -> list[str]:
-    """Return the sources of the known points, and their kinds."""
-    names = " ".join(_cached_names(ctx).values()).split()
-    return _safe_names([*names, *(name.partition("/")[0] for name in names)])
+"""Shells evaluate completions."""
 
 
 def complete_targets(ctx: typer.Context) -> list[str]:
@@ -110,17 +87,3 @@ def _load_config(ctx: typer.Context) -> Config | None:
         if file := _config_file(ctx):
             return load_config(file)
     return None
-
-
-def _cached_names(ctx: typer.Context) -> dict[str, str]:
-    from drkit.common import state
-
-    config = _load_config(ctx)
-    return state.read_strings(_cache_file(config)) if config else {}
-
-
-def _cache_file(config: Config) -> Path:
-    from drkit.common import state
-    from drkit.vault.points.archive_names import slug
-
-    return state.cache_dir() / f"completion-{slug(config.cluster.name)}.json"

@@ -18,7 +18,6 @@ from drkit.cli.common import (
     print_line,
     print_lines,
     print_table,
-    read_own_config,
     reporter,
     show_json,
 )
@@ -156,6 +155,7 @@ def run(
     from drkit.drill.refusals import check_forceable
     from drkit.drill.run_suite import SuiteRunner
     from drkit.drill.scenario_files import find_scenario, load_scenarios, load_suite
+    from drkit.vault.site import read_own_config
 
     if bool(names) == bool(suite):
         raise UsageError("expected either NAME… or --suite NAME; see drkit drill list")

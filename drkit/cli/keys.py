@@ -14,7 +14,6 @@ from drkit.cli.common import (
     handle_errors,
     print_line,
     print_lines,
-    read_own_config,
     reporter,
     show_json,
 )
@@ -69,6 +68,7 @@ def export(
     """
     from drkit.backup.escrow import export_bundle
     from drkit.common.clock import SystemClock
+    from drkit.vault.site import read_own_config
 
     config, file = read_own_config(config_file)
     if to is None and paper_copy is None:
@@ -109,6 +109,7 @@ def check(
     from drkit.backup.escrow.open_bundle import decrypt_bundle, verify_bundle
     from drkit.common.config.loader import read_config_text
     from drkit.common.errors import UsageError
+    from drkit.vault.site import read_own_config
 
     if identity is None:
         config, file = read_own_config(config_file)

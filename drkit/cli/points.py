@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from drkit.cli.common import (
-    CommandSetup,
     ConfigOption,
     ConfirmOption,
     JsonOption,
@@ -21,10 +20,8 @@ from drkit.cli.common import (
     print_table,
     reporter,
     require_cluster_name,
-    set_up,
     show_json,
 )
-from drkit.cli.completion import complete_points, complete_sources
 from drkit.common.text_format import printable
 
 if TYPE_CHECKING:
@@ -32,6 +29,7 @@ if TYPE_CHECKING:
     from drkit.vault.points.descriptor import Descriptor, Verification
     from drkit.vault.points.diff import PointDifference
     from drkit.vault.points.point import Point, SourceCopies
+    from drkit.vault.site import Site
 
 
 _EXIT_CODES = (10, 11, 12, 15)
@@ -73,12 +71,14 @@ def list_points(config_file: ConfigOption = None, as_json: JsonOption = False) -
 
 def _show_catalog(config_file: Path | None, *, as_json: bool) -> None:
     from drkit.common.errors import WrongKey
+    from drkit.sources.postgres.wal.wal_maintenance import read_continuous_status
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    catalog = setup.read_catalog()
+    site = open_site(config_file)
+    catalog = site.read_catalog()
     for problem in catalog.problems:
         reporter().warn(problem.message + (f" ({problem.hint})" if problem.hint else ""))
-    continuous = setup.continuous_status()
+    continuous = read_continuous_status(site, reporter())
     if as_json:
         problems = [problem.message for problem in catalog.problems]
         periods = {"continuous": [vars(status) for status in continuous]} if continuous else {}
@@ -149,18 +149,17 @@ def describe_state(point: Point) -> str:
 
 @handle_errors
 def show(
-    point: Annotated[
-        str, typer.Argument(autocompletion=complete_points, help="The point's id, the start of it, or latest.")
-    ] = "latest",
+    point: Annotated[str, typer.Argument(help="The point's id, the start of it, or latest.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show one recovery point's descriptor."""
     from drkit.vault.points.catalog import open_descriptor
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    recovery_point = setup.read_catalog().find(point)
-    descriptor = open_descriptor(recovery_point, setup.vaults, setup.verifier)
+    site = open_site(config_file)
+    recovery_point = site.read_catalog().find(point)
+    descriptor = open_descriptor(recovery_point, site.vaults, site.verifier)
     if as_json:
         show_json(
             {
@@ -206,10 +205,8 @@ def _print_descriptor(point: Point, descriptor: Descriptor) -> None:
 
 @handle_errors
 def diff(
-    old: Annotated[
-        str, typer.Argument(autocompletion=complete_points, help="The earlier point. Default: the second newest.")
-    ] = "",
-    new: Annotated[str, typer.Argument(autocompletion=complete_points, help="The later point.")] = "latest",
+    old: Annotated[str, typer.Argument(help="The earlier point. Default: the second newest.")] = "",
+    new: Annotated[str, typer.Argument(help="The later point.")] = "latest",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -220,9 +217,10 @@ def diff(
     from drkit.common.errors import NoSuchPoint
     from drkit.vault.points.catalog import open_descriptor
     from drkit.vault.points.diff import diff_archives, diff_descriptors
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    catalog = setup.read_catalog()
+    site = open_site(config_file)
+    catalog = site.read_catalog()
     later = catalog.find(new)
     if old:
         earlier = catalog.find(old)
@@ -231,13 +229,13 @@ def diff(
         if not older:
             raise NoSuchPoint(f"there is no recovery point before {later.id}", "create another: drkit backup")
         earlier = older[0]
-    descriptors = [(point, open_descriptor(point, setup.vaults, setup.verifier)) for point in (earlier, later)]
+    descriptors = [(point, open_descriptor(point, site.vaults, site.verifier)) for point in (earlier, later)]
     best = [point.with_best_copies(descriptor) for point, descriptor in descriptors]
     copies = [replace(descriptor, sources=tuple(point.usable(descriptor.sources))) for point, descriptor in descriptors]
     with reporter() as progress:
         changes = (
             *diff_descriptors(best[0], best[1]),
-            *diff_archives(copies[0], copies[1], setup.vaults, progress.warn),
+            *diff_archives(copies[0], copies[1], site.vaults, progress.warn),
         )
     if as_json:
         show_json({"old": earlier.id, "new": later.id, "changes": [change.as_json() for change in changes]})
@@ -265,9 +263,7 @@ def _format_values(change: PointDifference) -> str:
 def accept(
     point: Annotated[
         str,
-        typer.Argument(
-            autocompletion=complete_points, help="The point that reported the loss: its id, or the start of it."
-        ),
+        typer.Argument(help="The point that reported the loss: its id, or the start of it."),
     ] = "",
     accept_all: Annotated[bool, typer.Option("--all", help="Accept the losses that all points have reported.")] = False,
     confirm: ConfirmOption = "",
@@ -281,20 +277,21 @@ def accept(
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
     from drkit.vault.points import accepted_losses, retention, signing
+    from drkit.vault.site import open_site
 
     if bool(point) == accept_all:
         raise UsageError("expected either a recovery point or --all", "see which points report a loss: drkit status")
-    setup = set_up(config_file)
-    catalog = setup.read_catalog()
+    site = open_site(config_file)
+    catalog = site.read_catalog()
     for problem in catalog.problems:
         reporter().warn(problem.message)
     selected = catalog.points if accept_all else [catalog.find(point)]
     messages = [notice.message for notice in retention.shrinkage_notices(retention.unaccepted_losses(selected))]
     if messages:
         consequence = f"this lets retention delete the only copy of lost data: {'; '.join(messages)}"
-        require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
+        require_cluster_name(site.config.cluster.name, confirmation=confirm, consequence=consequence)
         accepted_losses.accept_shrinkage(
-            selected, setup.vaults, signing.load_or_create_signer(setup.config, may_create=False), SystemClock().now()
+            selected, site.vaults, signing.load_or_create_signer(site.config, may_create=False), SystemClock().now()
         )
     if as_json:
         show_json({"accepted": [candidate.id for candidate in selected if candidate.shrinkage]})
@@ -304,7 +301,7 @@ def accept(
 
 @handle_errors
 def drop(
-    point: Annotated[str, typer.Argument(autocompletion=complete_points, help="The point's id, or the start of it.")],
+    point: Annotated[str, typer.Argument(help="The point's id, or the start of it.")],
     confirm: ConfirmOption = "",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -317,13 +314,14 @@ def drop(
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
     from drkit.steps.restore_journal import points_in_use
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file, pruning=True)
-    point_id = setup.read_catalog().find(point).id
+    site = open_site(config_file, pruning=True)
+    point_id = site.read_catalog().find(point).id
     consequence = f"this deletes recovery point {point_id} for good"
-    require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
+    require_cluster_name(site.config.cluster.name, confirmation=confirm, consequence=consequence)
     with reporter() as progress:
-        PruneRun(setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use).drop(
+        PruneRun(site.config, site.vaults, site.verifier, SystemClock(), progress, points_in_use=points_in_use).drop(
             point_id
         )
     if as_json:
@@ -336,13 +334,9 @@ def drop(
 def list_files(
     point: Annotated[
         str,
-        typer.Argument(
-            autocompletion=complete_points, help="The point's id, or latest for the volume's newest backup."
-        ),
+        typer.Argument(help="The point's id, or latest for the volume's newest backup."),
     ],
-    source: Annotated[
-        str, typer.Argument(autocompletion=complete_sources, help="The volume, as volumes/NAMESPACE/CLAIM.")
-    ],
+    source: Annotated[str, typer.Argument(help="The volume, as volumes/NAMESPACE/CLAIM.")],
     path: Annotated[str, typer.Option("--path", help="List only this file or directory.")] = ".",
     config_file: ConfigOption = None,
     as_json: JsonOption = False,
@@ -351,11 +345,12 @@ def list_files(
     from drkit.common.clock import format_timestamp
     from drkit.sources.volumes.volume_archive import printable_name
     from drkit.vault.points.archive_reader import is_within, list_volume_files, parse_volume_paths
+    from drkit.vault.site import open_site
 
-    paths, setup = parse_volume_paths([path]), set_up(config_file)
-    point_id, copies = _find_volume(setup, point, source)
+    paths, site = parse_volume_paths([path]), open_site(config_file)
+    point_id, copies = _find_volume(site, point, source)
     files_by_name = copies.with_fallback(
-        lambda: list_volume_files(setup.vaults[copies[source].vault], copies[source], paths), reporter().warn
+        lambda: list_volume_files(site.vaults[copies[source].vault], copies[source], paths), reporter().warn
     )
     entries = [
         {
@@ -373,18 +368,18 @@ def list_files(
         print_table(["MODE", "BYTES", "MODIFIED", "PATH"], [[*map(str, entry.values())] for entry in entries])
 
 
-def _find_volume(setup: CommandSetup, point: str, source: str) -> tuple[str, SourceCopies]:
+def _find_volume(site: Site, point: str, source: str) -> tuple[str, SourceCopies]:
     from drkit.common.clock import SystemClock
     from drkit.common.errors import UsageError
     from drkit.restore.plan.planner import RestorePlanner, select_sources
     from drkit.restore.request import RestoreRequest
     from drkit.vault.points.selection import require_configured_vaults
 
-    catalog = setup.read_catalog()
+    catalog = site.read_catalog()
     selected = select_sources(RestoreRequest(point=point), catalog, (source,)).chosen
     names = [item.source.name for item in selected if item.source.kind == "volumes"]
     if names != [source]:
         raise UsageError(f"{source}: expected one volume, such as {next(iter(names), 'volumes/NAMESPACE/CLAIM')}")
-    require_configured_vaults(selected, setup.vaults)
-    planner = RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
+    require_configured_vaults(selected, site.vaults)
+    planner = RestorePlanner(site.config, site.vaults, site.verifier, catalog, SystemClock().now())
     return selected[0].point.id, planner.load_details(selected)

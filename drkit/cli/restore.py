@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from drkit.cli.common import ConfigOption, ConfirmOption, JsonOption, exit_codes_help, handle_errors, set_up
-from drkit.cli.completion import complete_modes, complete_points, complete_sources, complete_targets, complete_vaults
+from drkit.cli.common import ConfigOption, ConfirmOption, JsonOption, exit_codes_help, handle_errors
+from drkit.cli.completion import complete_modes, complete_targets, complete_vaults
 
 
 def add_to(app: typer.Typer) -> None:
@@ -21,7 +21,7 @@ def restore(
     to: Annotated[
         str,
         typer.Option(
-            "--to", metavar="TARGET", autocompletion=complete_targets, help="A name under clusters in drkit.yaml."
+            "--to", metavar="TARGET", autocompletion=complete_targets, help="A name under targets in drkit.yaml."
         ),
     ] = "",
     into: Annotated[
@@ -32,7 +32,6 @@ def restore(
         typer.Option(
             "--point",
             metavar="ID",
-            autocompletion=complete_points,
             help="A recovery point's id, or latest for the newest backup of each source.",
         ),
     ] = "latest",
@@ -54,7 +53,6 @@ def restore(
         typer.Option(
             "--only",
             metavar="SOURCE",
-            autocompletion=complete_sources,
             help="Restore only KIND, KIND/NAME or manifests/NAMESPACE/KIND/NAME; may be repeated.",
         ),
     ] = None,
@@ -139,6 +137,7 @@ def restore(
     from drkit.common.config.loader import find_config, load_config
     from drkit.restore.request import RestoreRequest
     from drkit.vault.points.archive_reader import parse_volume_paths
+    from drkit.vault.site import open_site
 
     request = RestoreRequest(
         replace=replace,
@@ -164,7 +163,9 @@ def restore(
 
         table_request = TableRequest(table=table, new_name=new_name, where=where)
         check_table_options(request, table_request, has_other_action=any((into, plan, resume, destroy, reap)))
-        with RestoreCommand(set_up(config_file), to, as_json=as_json, confirm=confirm).open_backups(request) as planner:
+        with RestoreCommand(open_site(config_file), to, as_json=as_json, confirm=confirm).open_backups(
+            request
+        ) as planner:
             run_table_restore(planner, request, table_request, to=to, as_json=as_json)
         return
     restore_options.reject_conflicts(request, to=to, into=into, plan=plan, resume=resume, destroy=destroy, reap=reap)
@@ -175,13 +176,13 @@ def restore(
 
         run_reap(load_config(find_config(config_file)), to, as_json=as_json)
         return
-    setup = set_up(config_file)
+    site = open_site(config_file)
     with ThreadPoolExecutor(1) as pool:  # listing the vaults takes about as long as these imports
-        listing = None if destroy else pool.submit(restore_options.list_backups, setup, request)
+        listing = None if destroy else pool.submit(restore_options.list_backups, site, request)
         import psycopg  # noqa: F401 - see above
 
         from drkit.cli.restore_command import RestoreCommand
-    command = RestoreCommand(setup, to, as_json=as_json, confirm=confirm, listing=listing)
+    command = RestoreCommand(site, to, as_json=as_json, confirm=confirm, listing=listing)
     if into is not None:
         command.extract(request, into)
     elif destroy:

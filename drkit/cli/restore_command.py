@@ -13,15 +13,7 @@ from tempfile import gettempdir
 
 import typer
 
-from drkit.cli.common import (
-    CommandSetup,
-    is_verbose,
-    print_line,
-    print_lines,
-    reporter,
-    require_cluster_name,
-    show_json,
-)
+from drkit.cli.common import is_verbose, print_line, print_lines, reporter, require_cluster_name, show_json
 from drkit.cli.restore_options import confirm_destroy, confirm_overwrite, list_backups
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.connect import connect_cluster
@@ -68,6 +60,7 @@ from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.missing_archives import require_point
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import SelectedSource, expected_sources_if_any, require_configured_vaults
+from drkit.vault.site import Site
 from drkit.vault.vault import ConfiguredVaults
 
 
@@ -76,16 +69,16 @@ class RestoreCommand:
 
     def __init__(
         self,
-        setup: CommandSetup,
+        site: Site,
         to: str,
         *,
         as_json: bool,
         confirm: str,
         listing: Future[tuple[Catalog, bool]] | None = None,
     ) -> None:
-        self._setup, self._to, self._as_json = setup, to, as_json
+        self._site, self._to, self._as_json = site, to, as_json
         self._confirm, self._listing = confirm, listing
-        self._vaults = ConfiguredVaults({**setup.vaults, RECOVERED: RECOVERED_FILES})
+        self._vaults = ConfiguredVaults({**site.vaults, RECOVERED: RECOVERED_FILES})
 
     def extract(self, request: RestoreRequest, into: Path) -> None:
         """Write the archives to a directory (``--into``)."""
@@ -101,8 +94,8 @@ class RestoreCommand:
             yield planner
 
     def _extract(self, request: RestoreRequest, planner: RestorePlanner, into: Path) -> None:
-        selected = select_sources(request, planner.catalog, request.only, expected_sources_if_any(self._setup.config))
-        require_configured_vaults(selected.chosen, self._setup.vaults)
+        selected = select_sources(request, planner.catalog, request.only, expected_sources_if_any(self._site.config))
+        require_configured_vaults(selected.chosen, self._site.vaults)
         sources = planner.usable_copies(selected.chosen)
         warnings: list[str] = []
         with reporter() as progress:
@@ -132,9 +125,9 @@ class RestoreCommand:
                 "reinstall them (or: k3s-uninstall.sh; rm /etc/rancher/node/password /etc/drkit/restore*), then"
                 " restore; or continue with --resume",
             )
-        confirm_destroy(self._setup, self._to, run.restore, history, confirmation=self._confirm)
+        confirm_destroy(self._site, self._to, run.restore, history, confirmation=self._confirm)
         with reporter() as progress:
-            resources = teardown.destroy_restore(self._setup.config, run, self._to, progress)
+            resources = teardown.destroy_restore(self._site.config, run, self._to, progress)
         if self._as_json:
             entries = [
                 {"kind": resource.kind, "name": resource.name, "outcome": resource.outcome} for resource in resources
@@ -179,7 +172,7 @@ class RestoreCommand:
     def _require_server_settings(self, plan: RestorePlan, planner: RestorePlanner) -> None:
         if planned_nodes(plan):
             topology = planner.load_topology(planner.load_details(planner.resolve_sources(plan)))
-            with TargetMachines(plan, self._setup.config) as machines:
+            with TargetMachines(plan, self._site.config) as machines:
                 resources_for_plan(plan, self._target(), topology, "plan", machines.public_keys())
 
     def execute(self, request: RestoreRequest, *, resume: bool) -> None:
@@ -187,7 +180,7 @@ class RestoreCommand:
         self._check_options(request)
         run, interrupted = self._interrupted_run(request) if resume else (None, None)
         planner = self.create_planner(request)
-        if self._setup.config.wal_databases and not resume:
+        if self._site.config.wal_databases and not resume:
             # Refuse or prompt before the recovery, which takes long. A database may be newer than the last dump.
             with suppress(NoSuchPoint):
                 self._confirmed_plan(request, planner, None)
@@ -196,7 +189,7 @@ class RestoreCommand:
             self._run(*self._confirmed_plan(request, planner, interrupted), planner, run)
 
     def _point_in_time(self, request: RestoreRequest, progress: Reporter) -> PointInTimeRecovery:
-        return PointInTimeRecovery(WalArchive(self._setup.config, self._setup.vaults, progress), request)
+        return PointInTimeRecovery(WalArchive(self._site.config, self._site.vaults, progress), request)
 
     @contextmanager
     def _with_wal_recovery(
@@ -221,9 +214,9 @@ class RestoreCommand:
             plan, selected = self._create_plan(request, planner)
             self._require_no_unfinished_restore(plan)
             _require_volume_backups(plan)
-        confirm_overwrite(self._setup.config, plan, confirmation=self._confirm)
+        confirm_overwrite(self._site.config, plan, confirmation=self._confirm)
         if any(step.action == FENCE for step in plan.steps):
-            config = self._setup.config
+            config = self._site.config
             if consequence := check_takeover(request, [health.url for health in config.health]):
                 require_cluster_name(config.cluster.name, confirmation=self._confirm, consequence=consequence)
             self._confirm = config.cluster.name
@@ -245,7 +238,7 @@ class RestoreCommand:
             raise typer.Exit(SourceFailed.exit_code)
 
     def _target(self) -> Target:
-        return get_target(self._setup.config, self._to)
+        return get_target(self._site.config, self._to)
 
     def _check_options(self, request: RestoreRequest) -> None:
         if self._target().databases_only and request.has_cluster_options:
@@ -256,8 +249,8 @@ class RestoreCommand:
         require_replaceable(request, self._to, self._target())
 
     def create_planner(self, request: RestoreRequest) -> RestorePlanner:
-        setup = self._setup
-        catalog, has_records = self._listing.result() if self._listing else list_backups(setup, request)
+        site = self._site
+        catalog, has_records = self._listing.result() if self._listing else list_backups(site, request)
         for expected in request.expect_points:
             require_point(catalog, expected)
         can_detect_rollback = request.expect_points or has_records
@@ -268,8 +261,8 @@ class RestoreCommand:
                     " reveal a hidden newer one: pass the id in your last backup message as --expect-point"
                 )
         if request.accept_incomplete:
-            catalog = catalog.restrict_to_vaults(setup.vaults)
-        return RestorePlanner(setup.config, setup.vaults, setup.verifier, catalog, SystemClock().now())
+            catalog = catalog.restrict_to_vaults(site.vaults)
+        return RestorePlanner(site.config, site.vaults, site.verifier, catalog, SystemClock().now())
 
     def _create_plan(
         self, request: RestoreRequest, planner: RestorePlanner
@@ -278,12 +271,12 @@ class RestoreCommand:
         plan, selected = plan_for(request, self._to)
         planner.load_details(selected)  # opens the descriptors, so that the plan reports a damaged one
         warnings = (*plan.warnings, *planner.fallbacks, *_other_vault_warnings(request, selected))
-        return replace(plan, warnings=warnings, cluster=self._setup.config.cluster.name), selected
+        return replace(plan, warnings=warnings, cluster=self._site.config.cluster.name), selected
 
     def _previous_runs(self) -> list[tuple[Journal, RestoreHistory]]:
         """Return this cluster's restores to this target that were started on this machine, newest first."""
         runs = ((run, journal.read_journal(run)) for run in reversed(journal.list_journals(slug(self._to))))
-        cluster = self._setup.config.cluster.name
+        cluster = self._site.config.cluster.name
         return [(run, history) for run, history in runs if history is not None and history.belongs_to(cluster)]
 
     def _interrupted_run(self, request: RestoreRequest) -> tuple[Journal, RestorePlan]:
@@ -321,7 +314,7 @@ class RestoreCommand:
         )
 
     def _create_restore(self, plan: RestorePlan, sources: SourceCopies, progress: Reporter) -> RestoreWork:
-        config, vaults = self._setup.config, self._vaults
+        config, vaults = self._site.config, self._vaults
         target = self._target()
         dsns = {database.name: read_dsn(database, f"targets.{self._to}.databases") for database in target.databases}
         if plan.mode == "databases":

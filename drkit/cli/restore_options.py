@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from drkit.cli.common import CommandSetup, reporter, require_cluster_name
+from drkit.cli.common import reporter, require_cluster_name
 from drkit.common.clock import SystemClock, format_timestamp, parse_timestamp
 from drkit.common.config.loader import find_config, load_config
 from drkit.common.config.model import Config
@@ -22,6 +22,7 @@ from drkit.steps.step_graph import RestorePlan
 from drkit.vault.points.catalog import Catalog
 from drkit.vault.points.missing_archives import missing_points, read_all_recorded_archives
 from drkit.vault.points.point import Point
+from drkit.vault.site import Site
 
 _MIN_LIFETIME_SECONDS = 60.0
 
@@ -105,22 +106,20 @@ def parse_namespace_renames(options: list[str]) -> tuple[tuple[str, str], ...]:
     return tuple(pairs)
 
 
-def confirm_destroy(
-    setup: CommandSetup, target: str, restore: str, history: RestoreHistory, *, confirmation: str
-) -> None:
+def confirm_destroy(site: Site, target: str, restore: str, history: RestoreHistory, *, confirmation: str) -> None:
     """Refuse to destroy a restore in production, and require the cluster's name unless it is a rehearsal.
 
     Raises:
         TargetNotEmpty: the restore is in production.
         UsageError: the name is missing or wrong.
     """
-    config = setup.config
+    config = site.config
     with reporter() as progress:
         from drkit.providers import factory
         from drkit.restore import teardown
 
         provider = factory.create_provider(config, target, progress)
-        teardown.require_unused(config, provider, restore, lambda: _read_points(setup, progress))
+        teardown.require_unused(config, provider, restore, lambda: _read_points(site, progress))
     if confirmation or not (history.expires or history.removed):
         consequence = (
             f"--destroy deletes everything that restore {restore} created on {target}, including its servers and their"
@@ -129,9 +128,9 @@ def confirm_destroy(
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
-def _read_points(setup: CommandSetup, progress: Reporter) -> Iterable[Point]:
+def _read_points(site: Site, progress: Reporter) -> Iterable[Point]:
     try:
-        return setup.read_catalog().points
+        return site.read_catalog().points
     except DrkitError as error:
         progress.warn(f"could not check whether these servers have been backed up: {error.message}")
         return ()
@@ -150,10 +149,10 @@ def confirm_overwrite(config: Config, plan: RestorePlan, *, confirmation: str) -
         require_cluster_name(config.cluster.name, confirmation=confirmation, consequence=consequence)
 
 
-def list_backups(setup: CommandSetup, request: RestoreRequest) -> tuple[Catalog, bool]:
+def list_backups(site: Site, request: RestoreRequest) -> tuple[Catalog, bool]:
     """Return the catalog with its missing points, and whether this machine has records that would reveal any."""
     # Before the vaults are listed: a backup that ends in between would look missing.
-    recorded = read_all_recorded_archives(setup.vaults, setup.config.cluster.name)
-    catalog = setup.read_catalog(from_vault=request.from_vault)
-    missing = missing_points(setup.config.cluster.name, catalog, recorded, setup.verifier)
+    recorded = read_all_recorded_archives(site.vaults, site.config.cluster.name)
+    catalog = site.read_catalog(from_vault=request.from_vault)
+    missing = missing_points(site.config.cluster.name, catalog, recorded, site.verifier)
     return replace(catalog, missing=missing), any(record.archives for record in recorded.values())

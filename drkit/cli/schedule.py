@@ -20,9 +20,7 @@ from drkit.cli.common import (
     print_line,
     print_notice,
     print_table,
-    read_own_config,
     reporter,
-    set_up,
     show_json,
 )
 from drkit.cli.completion import complete_jobs
@@ -208,14 +206,16 @@ def archive(
     from drkit.common.errors import ConfigurationError, SourceFailed
     from drkit.sources.postgres.wal.wal_archive import WalArchive
     from drkit.sources.postgres.wal.wal_archiver import archive_forever
+    from drkit.sources.postgres.wal.wal_maintenance import read_continuous_status
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    if not setup.config.wal_databases:
-        raise ConfigurationError(f"{setup.file}: no database is archived", "add continuous: true under databases")
+    site = open_site(config_file)
+    if not site.config.wal_databases:
+        raise ConfigurationError(f"{site.file}: no database is archived", "add continuous: true under databases")
     if not check:
         with reporter() as progress:
-            archive_forever(WalArchive(setup.config, setup.vaults, progress))
-    statuses = setup.continuous_status()
+            archive_forever(WalArchive(site.config, site.vaults, progress))
+    statuses = read_continuous_status(site, reporter())
     if problems := [f"{status.source}: {status.problem}" for status in statuses if status.problem]:
         raise SourceFailed("\n".join(problems), "drkit check")
     if as_json:
@@ -337,6 +337,8 @@ def _load_jobs(config_file: Path | None) -> tuple[Config, tuple[ScheduledJob, ..
 
 
 def _read_config(config_file: Path | None) -> tuple[Config, Path]:
+    from drkit.vault.site import read_own_config
+
     config, file = read_own_config(config_file)
     return config, file.resolve()
 

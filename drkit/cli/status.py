@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drkit.cli.common import (
-    CommandSetup,
     ConfigOption,
     JsonOption,
     exit_codes_help,
@@ -18,12 +17,14 @@ from drkit.cli.common import (
     print_lines,
     read_cluster_status,
     reporter,
-    set_up,
     show_json,
     write_report,
 )
 from drkit.common.errors import NOT_SAFE
 from drkit.common.redaction import mask
+
+if TYPE_CHECKING:
+    from drkit.vault.site import Site
 
 _LOCK_SECONDS = 30.0
 """Short, so that publishing after one job reports a locked vault instead of waiting for the next job."""
@@ -51,8 +52,9 @@ def status(
     """
     from drkit.service.monitor import status_report
     from drkit.service.monitor.status_assessment import SAFE
+    from drkit.vault.site import open_site
 
-    result, vault_error = read_cluster_status(set_up(config_file, uses_records=True))
+    result, vault_error = read_cluster_status(open_site(config_file, uses_records=True))
     if html is not None:
         write_report(html, status_report.render_status_html(result))
     if vault_error is not None:
@@ -92,14 +94,15 @@ def metrics(
     """
     from drkit.common.errors import UsageError
     from drkit.service.monitor import prometheus
+    from drkit.vault.site import open_site
 
     if serve is not None and (textfile is not None or push or as_json):
         raise UsageError("--serve cannot be combined with --textfile, --push or --json")
-    setup = set_up(config_file, lock_wait=_LOCK_SECONDS, uses_records=True)
+    site = open_site(config_file, lock_wait=_LOCK_SECONDS, uses_records=True)
     if serve is not None:
-        _serve_metrics(setup, address, serve, every)
+        _serve_metrics(site, address, serve, every)
         return
-    assessment, _ = read_cluster_status(setup)
+    assessment, _ = read_cluster_status(site)
     if textfile is None and not push and not as_json:
         print(mask(prometheus.render_metrics(assessment)), end="")
     try:
@@ -107,24 +110,24 @@ def metrics(
             prometheus.write_textfile(assessment, textfile)
     finally:  # push even if the file cannot be written
         if push:
-            prometheus.push_metrics(assessment, push, setup.config.metrics.part)
+            prometheus.push_metrics(assessment, push, site.config.metrics.part)
     if as_json:
         show_json({"metrics": prometheus.metrics_as_json(assessment)})
 
 
-def _serve_metrics(setup: CommandSetup, address: str, port: int, interval: float) -> None:
+def _serve_metrics(site: Site, address: str, port: int, interval: float) -> None:
     """Serve the last known status, and refresh it every ``interval`` seconds."""
     from drkit.common import process
     from drkit.common.errors import DrkitError
     from drkit.service.monitor import prometheus
 
-    assessment, _ = read_cluster_status(setup)
+    assessment, _ = read_cluster_status(site)
     with reporter() as progress, prometheus.serve_metrics(lambda: assessment, address, port) as bound_port:
         progress.note(f"serving metrics on {address} port {bound_port}")
         while True:
             process.pause(interval)
             try:
-                assessment, _ = read_cluster_status(setup)
+                assessment, _ = read_cluster_status(site)
             except DrkitError as error:
                 progress.warn(error.message)
 
@@ -143,11 +146,12 @@ def notify(
     """
     from drkit.common.clock import SystemClock
     from drkit.service.monitor.notifier import Notifier
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file, uses_records=True)
+    site = open_site(config_file, uses_records=True)
     with reporter() as progress:
-        notifier = Notifier(setup.config, SystemClock(), progress)
-        message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(setup)[0])
+        notifier = Notifier(site.config, SystemClock(), progress)
+        message = notifier.send_test() if test else notifier.notify_status(read_cluster_status(site)[0])
     if as_json:
         show_json(
             {"sent": None if message is None else {"kind": message.kind, "title": message.title, "body": message.body}}

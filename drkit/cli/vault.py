@@ -17,10 +17,9 @@ from drkit.cli.common import (
     print_table,
     reporter,
     require_cluster_name,
-    set_up,
     show_json,
 )
-from drkit.cli.completion import complete_points, complete_vaults
+from drkit.cli.completion import complete_vaults
 
 
 def add_prune_to(app: typer.Typer) -> None:
@@ -35,7 +34,6 @@ def prune(
         list[str] | None,
         typer.Option(
             metavar="POINT",
-            autocompletion=complete_points,
             help="Accept that archives of this point are missing or changed.",
         ),
     ] = None,
@@ -50,12 +48,11 @@ def prune(
     from drkit.backup.prune import PruneRun
     from drkit.common.clock import SystemClock
     from drkit.steps.restore_journal import points_in_use
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file, pruning=True)
+    site = open_site(config_file, pruning=True)
     with reporter() as progress:
-        pruner = PruneRun(
-            setup.config, setup.vaults, setup.verifier, SystemClock(), progress, points_in_use=points_in_use
-        )
+        pruner = PruneRun(site.config, site.vaults, site.verifier, SystemClock(), progress, points_in_use=points_in_use)
         results = pruner.execute(apply=not plan, accepted_missing=accept_missing or ())
     if as_json:
         show_json(
@@ -109,11 +106,12 @@ def accept_rollback(
     """
     from drkit.backup.accept_rollback import accept_vault_rollback, is_rolled_back
     from drkit.common.clock import SystemClock
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    vaults = [setup.vault(name) for name in names] if names else list(filter(is_rolled_back, setup.vaults.values()))
+    site = open_site(config_file)
+    vaults = [site.vault(name) for name in names] if names else list(filter(is_rolled_back, site.vaults.values()))
     with reporter() as progress:
-        outcomes = [accept_vault_rollback(setup.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
+        outcomes = [accept_vault_rollback(site.config, vault, SystemClock(), progress, plan=plan) for vault in vaults]
     if as_json:
         show_json({"plan": plan, "vaults": [asdict(outcome) for outcome in outcomes]})
         return
@@ -141,11 +139,12 @@ def forget(
     """
     from drkit.backup.prepare_vaults import forget_vault
     from drkit.vault.local_state import acquire_vault_lock
+    from drkit.vault.site import open_site
 
-    setup = set_up(config_file)
-    vault = setup.vault(name)
+    site = open_site(config_file)
+    vault = site.vault(name)
     consequence = f"this machine will no longer notice that vault {name} was replaced or has lost recovery points"
-    require_cluster_name(setup.config.cluster.name, confirmation=confirm, consequence=consequence)
+    require_cluster_name(site.config.cluster.name, confirmation=confirm, consequence=consequence)
     with reporter() as progress, acquire_vault_lock(vault, "drkit vault forget", vault.repository.lock_wait, progress):
         forget_vault(vault.identity)
     if as_json:

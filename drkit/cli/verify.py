@@ -18,10 +18,9 @@ from drkit.cli.common import (
     is_verbose,
     print_line,
     reporter,
-    set_up,
     show_json,
 )
-from drkit.cli.completion import complete_points, complete_vaults
+from drkit.cli.completion import complete_vaults
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import format_age, printable
 
@@ -46,7 +45,6 @@ def verify(
     point: Annotated[
         str,
         typer.Argument(
-            autocompletion=complete_points,
             help="A recovery point. Default: all, or with --deep the newest backup of each source.",
         ),
     ] = "",
@@ -76,15 +74,16 @@ def verify(
     from drkit.backup.verify_run import VerifyRun
     from drkit.common.clock import SystemClock, format_timestamp
     from drkit.common.errors import NoSuchPoint, UsageError
+    from drkit.vault.site import open_site
 
     if api is not None and not deep:
         raise UsageError("--api requires --deep")
-    setup = set_up(config_file, uses_records=True)
+    site = open_site(config_file, uses_records=True)
     with reporter() as progress:
         verification = VerifyRun(
-            setup.config, setup.vaults, setup.verifier, SystemClock(), progress, from_vault=from_vault
+            site.config, site.vaults, site.verifier, SystemClock(), progress, from_vault=from_vault
         )
-        catalog = setup.read_catalog(from_vault=from_vault)
+        catalog = site.read_catalog(from_vault=from_vault)
         point = catalog.find(point).id if point else ""
         if point and from_vault and not catalog.find(point).copies_in(from_vault):
             raise NoSuchPoint(f"no archive of {point} found in vault {from_vault}", f"drkit points show {point}")
@@ -93,17 +92,17 @@ def verify(
         elif not deep:
             verification.verify_checksums(catalog.find(point))
         if deep:
-            selected = _select_sources(catalog, point, setup.config)
+            selected = _select_sources(catalog, point, site.config)
             for warning in selected.warnings:
                 progress.warn(warning)
             verification.verify_by_restore(selected, _connect(api))
-        if setup.config.wal_databases and not (point or from_vault):
+        if site.config.wal_databases and not (point or from_vault):
             verification.verify_wal(catalog, deep=deep)
         covered = {} if point else verification.read_due(catalog)
     now = format_timestamp(SystemClock().now())
     scope = f"{point} in vault {from_vault}:".lstrip() if from_vault else point  # other vaults' damage stays on record
     verify_results.update_known_problems(
-        setup.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
+        site.config.cluster.name, verification.findings.items, now, deep=deep, point=scope
     )
     _print_results(verification.findings, verification.access_errors, covered, deep=deep, as_json=as_json)
     _finish(verification.findings, verification.access_errors, deep=deep, as_json=as_json)

@@ -45,8 +45,12 @@ def parse_timestamp(text: str) -> datetime:
     Raises:
         ValueError: ``text`` is not a valid time.
     """
-    moment = datetime.fromisoformat(text)
+    return to_utc(datetime.fromisoformat(text))
+
+
+def to_utc(moment: datetime) -> datetime:
+    """Convert a time as ``parse_timestamp`` does."""
     try:
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
     except OverflowError as error:  # the conversion crossed year 1 or 9999
-        raise ValueError(f"{text} is out of range in UTC") from error
+        raise ValueError(f"{moment.isoformat()} is out of range in UTC") from error

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from drkit.common.text_format import escape_html, printable
 
-_STYLE = Path(__file__).with_name("page.css")
+_STYLE = Path(__file__).parents[1] / "templates/page.css"
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 
 GAP_WIDTH = 64.0

@@ -25,7 +25,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 from weakref import WeakKeyDictionary
 
 from drkit.common.errors import RestoreFailed
@@ -50,7 +50,6 @@ _children: set[subprocess.Popen[bytes]] = set()
 _stop_handlers: set[Callable[[], None]] = set()
 _waits: dict[object, Callable[[], None]] = {}
 _children_lock = threading.Lock()
-_Value = TypeVar("_Value")
 _stopping = threading.Event()
 _cleaning_up = ContextVar("cleaning_up", default=False)
 _interrupted = threading.Event()
@@ -286,14 +285,6 @@ def pause(seconds: float) -> None:
         time.sleep(seconds)
     elif _stopping.wait(seconds):
         raise KeyboardInterrupt
-
-
-def poll(read: Callable[[], _Value], *, until: Callable[[_Value], object], seconds: float, interval: float) -> _Value:
-    """Call ``read`` until its result satisfies ``until`` or ``seconds`` have passed, and return the last result."""
-    deadline = time.monotonic() + seconds
-    while not until(value := read()) and time.monotonic() <= deadline:
-        pause(interval)
-    return value
 
 
 def allow_spawning() -> None:

@@ -17,11 +17,11 @@ from drkit.cluster.declared_patches import PatchResult, check_patches
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, list_if_served
 from drkit.cluster.nodes.inventory import NODES
-from drkit.common import process
 from drkit.common.clock import Clock, parse_timestamp
 from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import DrkitError
 from drkit.common.text_format import join_truncated
+from drkit.common.waiting import poll
 from drkit.drill.record import PATCHES_CHECKED, ClusterEvent, Recorder
 from drkit.drill.resolved_scenario import PATCHES_KEPT, Drill
 from drkit.providers import provider
@@ -286,7 +286,7 @@ class PatchSurvivalCheck:
             statuses = check_patches(self._api, self._patches)
             return [status for status in statuses if status.number in before and not status.in_effect]
 
-        return process.poll(find_lost, until=bool, seconds=_OBSERVE_SECONDS, interval=_PATCH_POLL_SECONDS)
+        return poll(find_lost, seconds=_OBSERVE_SECONDS, interval=_PATCH_POLL_SECONDS)
 
 
 def _describe_loss(status: PatchResult) -> str:

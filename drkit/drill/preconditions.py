@@ -12,10 +12,10 @@ from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, KubeClient, Object
 from drkit.cluster.nodes.inventory import LocalNode
 from drkit.cluster.nodes.node import Node
-from drkit.common import process
 from drkit.common.config.sections import DrillsConfig
 from drkit.common.errors import DrkitError, SourceFailed
 from drkit.common.text_format import first_lines
+from drkit.common.waiting import poll
 from drkit.drill.cluster_health import (
     BUDGET,
     CLUSTER,
@@ -309,7 +309,7 @@ def lagging_replicas(primary: InstanceAccess, replicas: Sequence[str]) -> list[s
     """
     session = primary.connect()
     try:
-        streaming = process.poll(
+        streaming = poll(
             lambda: {str(name) for (name,) in session.execute(_STREAMING_QUERY)},
             until=lambda names: names.issuperset(replicas),
             seconds=_CATCH_UP_SECONDS,

@@ -15,6 +15,7 @@ from drkit.common.config.model import Config
 from drkit.common.errors import ClusterBusy, DrkitError, FaultFailed, Interrupted, KubeUnreachable, PreflightFailed
 from drkit.common.progress import Reporter
 from drkit.common.text_format import format_duration, format_table
+from drkit.common.waiting import poll
 from drkit.drill import history
 from drkit.drill.faults.cleanup import CleanupResult, revert_leftovers
 from drkit.drill.history import DrillFiles
@@ -286,7 +287,7 @@ class SuiteRunner:
 
     def _wait_for_api(self) -> bool:
         with self._reporter.task("waiting for the cluster's API"):
-            if not process.poll(self._api_is_up, until=bool, seconds=_API_TIMEOUT, interval=1.0):
+            if not poll(self._api_is_up, seconds=_API_TIMEOUT, interval=1.0):
                 return False
         return True
 

@@ -10,23 +10,27 @@ from __future__ import annotations
 
 import errno
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from drkit.common import process, state
+from drkit.common.clock import Clock
 from drkit.common.errors import DrkitError, Interrupted, PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.progress import Reporter
 from drkit.restore import restore_report
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.cluster_plan import PROVISION
+from drkit.restore.restore_report import RestoreReport
 from drkit.sources.postgres.restore import database_plan
 from drkit.steps import restore_journal as journal
 from drkit.steps.executor import PlanExecutor, RestoreWork, StepAction, StepCall
-from drkit.steps.restore_journal import RestoreHistory
+from drkit.steps.restore_journal import Journal, RestoreHistory
+from drkit.steps.step_graph import RestorePlan
 from drkit.vault.points import archive_names
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.point import SourceCopies
@@ -47,15 +51,6 @@ _LOADING_ACTIONS = frozenset(
 )
 """Actions after which the target holds one particular copy, and the archive is not needed again."""
 
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
-from datetime import datetime
-from pathlib import Path
-
-from drkit.common.clock import Clock
-from drkit.restore.restore_report import RestoreReport
-from drkit.steps.restore_journal import Journal
-from drkit.steps.step_graph import RestorePlan
 
 PreviousRestore = tuple[Journal, RestoreHistory]
 

@@ -12,6 +12,7 @@ from drkit.common import process
 from drkit.common.config.sections import DnsName
 from drkit.common.errors import PreflightFailed, RestoreFailed
 from drkit.common.process import DeadlineExceeded
+from drkit.common.waiting import poll
 from drkit.providers.provider import HEALTHY, DnsRecordSet, TargetHealth
 from drkit.restore import fencing, old_cluster
 from drkit.restore.plan import cluster_plan
@@ -65,7 +66,7 @@ class CutoverSteps:
             )
         if load_balancer is None:
             return {}
-        statuses = process.poll(
+        statuses = poll(
             lambda: infra.provider.target_health(infra.desired),
             until=lambda current: not unhealthy_targets(current, load_balancer.targets),
             seconds=self._timeout,
@@ -93,7 +94,7 @@ class CutoverSteps:
         def find_problems() -> list[str]:
             return [problem for url in urls if (problem := _check_any_address(url, addresses))]
 
-        if problems := process.poll(find_problems, until=not_, seconds=self._timeout, interval=_POLL_SECONDS):
+        if problems := poll(find_problems, until=not_, seconds=self._timeout, interval=_POLL_SECONDS):
             raise RestoreFailed(
                 "\n".join([f"not healthy after {self._timeout:.0f} s:", *problems]),
                 "investigate with kubectl; DNS records were not changed",

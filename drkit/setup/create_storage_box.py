@@ -17,6 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hcloud.locations import Location
+from hcloud.storage_box_types import StorageBoxType
+from hcloud.storage_boxes import StorageBoxAccessSettings, StorageBoxSnapshotPlan, StorageBoxSubaccountAccessSettings
+
 from drkit.common import host_keys, process
 from drkit.common.config.sections import VaultSsh
 from drkit.common.errors import ProviderFailed, VaultUnreachable
@@ -73,9 +77,6 @@ def create_account(api: HetznerApi, name: str, cluster: str, cluster_location: s
 
 
 def _ensure_box(api: HetznerApi, name: str, location: str) -> BoundStorageBox:
-    from hcloud.locations import Location
-    from hcloud.storage_box_types import StorageBoxType
-    from hcloud.storage_boxes import StorageBoxAccessSettings, StorageBoxSnapshotPlan
 
     boxes, labels = api.client.storage_boxes, {_LABEL: "true"}
     if find_by_name(boxes, name) is None:
@@ -101,7 +102,6 @@ def _ensure_box(api: HetznerApi, name: str, location: str) -> BoundStorageBox:
 
 
 def _ensure_subaccount(api: HetznerApi, box: BoundStorageBox, cluster: str) -> SubAccount:
-    from hcloud.storage_boxes import StorageBoxSubaccountAccessSettings
 
     owner, password = naming.short_id(cluster), _password()
 

@@ -9,11 +9,13 @@ import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+import psycopg
 import typer
+from psycopg.conninfo import make_conninfo
 from pydantic import ValidationError
 
 from drkit.cli.backup import back_up
-from drkit.cli.common import print_line, print_lines, print_notice, read_own_config, reporter, show_json
+from drkit.cli.common import print_line, print_lines, print_notice, reporter, show_json
 from drkit.cli.verify import verify
 from drkit.cluster.k3s import KUBECONFIG
 from drkit.common import state
@@ -34,6 +36,7 @@ from drkit.setup.discover import (
 )
 from drkit.sources.postgres.client.connection import Dsn, parse_dsn
 from drkit.vault.borg import require_creatable
+from drkit.vault.site import read_own_config
 
 _DSN_VARIABLE = "DATABASE_URL"
 _NAME = re.compile(r"\w[\w.-]{0,62}")
@@ -140,9 +143,6 @@ def _ask_for_cluster(options: InitOptions) -> DiscoveredCluster | None:
 
 def _test_connection(text: str, *, ask_password: bool) -> tuple[Dsn, str]:
     """Return a connection string that works, parsed and as text. It includes a password that was asked for."""
-    import psycopg
-    from psycopg.conninfo import make_conninfo
-
     hint = f"export {_DSN_VARIABLE}={_DSN_FORM}"
     if not text:
         raise UsageError(f"--database needs a connection string in ${_DSN_VARIABLE}", hint)

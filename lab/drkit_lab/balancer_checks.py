@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from docker.errors import DockerException
+
 from drkit.audit.settings.timing_model import HealthCheckTiming, TimingValue
 from drkit.common.config.model import Config
 from drkit.common.errors import PreflightFailed
-from drkit_lab import routing_config
+from drkit_lab import docker_engine, routing_config, running_lab
+from drkit_lab.topology import ContainerRole
 
 
 def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
@@ -16,13 +19,6 @@ def read_lab_health_checks(config: Config) -> tuple[HealthCheckTiming, ...]:
     """
     if not config.drills.in_lab:
         return ()
-    from docker.errors import DockerException  # noqa: PLC0415 - the Docker client is optional
-
-    from drkit_lab import (
-        docker_engine,
-        running_lab,
-    )
-    from drkit_lab.topology import ContainerRole  # noqa: PLC0415 - the Docker client is optional
 
     name = config.cluster.name
     try:

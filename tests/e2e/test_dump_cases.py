@@ -338,7 +338,7 @@ def test_statements_of_a_dump_cannot_drive_psql(new_server: CaseServer, tmp_path
 
 
 @both_routes
-@pytest.mark.parametrize("limit", ["sql_session.MAX_OUTPUT_BYTES", "dump_format._MAX_TOC_BYTES"])
+@pytest.mark.parametrize("limit", ["client.sql_session.MAX_OUTPUT_BYTES", "dump_format._MAX_TOC_BYTES"])
 def test_errors_and_toc_are_bounded(
     old_server: CaseServer,
     new_server: CaseServer,

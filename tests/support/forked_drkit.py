@@ -15,7 +15,14 @@ from pathlib import Path
 
 import drkit
 
-_PRELOADED_PACKAGES = ("drkit.backup.", "drkit.cli.", "drkit.service.monitor.", "drkit.restore.")
+_PRELOADED_PACKAGES = (
+    "drkit.backup.",
+    "drkit.cli.",
+    "drkit.service.monitor.",
+    "drkit.restore.",
+    "drkit.setup.",
+    "drkit.sources.",
+)
 _CONTEXT = multiprocessing.get_context("forkserver")
 
 

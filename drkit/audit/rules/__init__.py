@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from drkit.audit.audit_snapshot import AuditSnapshot
 from drkit.audit.rules import (

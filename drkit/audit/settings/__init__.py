@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from drkit.audit.audit_snapshot import AuditSnapshot, is_etcd_member, is_server
 from drkit.audit.settings import postgres_timing, request_routing

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from drkit.common import process, progress
 from drkit.common.errors import ProviderFailed
 from drkit.common.progress import Reporter
+from drkit.common.waiting import poll
 from drkit.providers import naming
 
 if TYPE_CHECKING:
@@ -272,7 +273,7 @@ class HetznerApi:
 
     def wait_until(self, problem: str, condition: Callable[[], bool]) -> None:
         """Poll until ``condition`` is true. Raises ``ProviderFailed`` with ``problem`` on timeout."""
-        if not process.poll(condition, until=bool, seconds=self.timeout, interval=self.pause):
+        if not poll(condition, seconds=self.timeout, interval=self.pause):
             raise ProviderFailed(f"Hetzner: {problem} after {self.timeout:.0f} s", "use --resume to keep waiting")
 
     def _retry(self, send: Callable[..., RawResource], method: str, url: str, **options: Any) -> RawResource:

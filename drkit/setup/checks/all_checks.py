@@ -6,11 +6,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from drkit.backup.escrow.export_bundle import compare_escrow
 from drkit.common import host_keys, process
 from drkit.common.config.loader import read_config_text
 from drkit.common.config.model import Config
 from drkit.common.errors import DrkitError, HostKeyError, PreflightFailed, UsageError
-from drkit.setup.checks import hetzner_checks, service_checks, vault_checks
+from drkit.setup.checks import cluster_checks, hetzner_checks, service_checks, vault_checks
 from drkit.setup.checks.credential_checks import local_credential_checks, ssh_key_checks
 from drkit.setup.checks.runner import CheckResult, CheckRunner, CheckSpec
 from drkit.vault.borg import BORG
@@ -67,8 +68,6 @@ def run_target_checks(config: Config) -> list[CheckResult]:
 
 def _check_escrow(config: Config, text: str) -> CheckResult:
     """Check the key escrow. Errors become warnings, because another check reports the same cause."""
-    from drkit.backup.escrow.export_bundle import compare_escrow
-
     try:
         status = compare_escrow(config, text)
     except DrkitError as error:
@@ -85,7 +84,6 @@ def _collect_cluster_checks(config: Config) -> tuple[list[CheckSpec], list[Check
         if config.databases:
             return [], [CheckResult("cluster", ok=True, message=message, skipped=True)]
         return [], [CheckResult("cluster", ok=True, message=message, hint="add cluster: {kubeconfig: …}", warning=True)]
-    from drkit.setup.checks import cluster_checks
 
     try:
         return cluster_checks.cluster_access_checks(config), []

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from ruamel.yaml import YAML
+
 from drkit.cluster import cnpg
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube import connect
@@ -248,8 +250,6 @@ def _expand_rule(rule: Mapping[str, Any], namespace: str) -> Iterator[ApiPermiss
 
 def load_permissions(file: str) -> tuple[ApiPermission, ...]:
     """Return the permissions that a shipped RBAC manifest grants."""
-    from ruamel.yaml import YAML
-
     return role_permissions(YAML(typ="safe", pure=True).load_all(read_rbac_file(file)))
 
 

@@ -15,6 +15,9 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from ruamel.yaml import YAML
+from ruamel.yaml.error import YAMLError
+
 from drkit.backup.escrow.collect_keys import find_secret_references
 from drkit.backup.escrow.key_rotation import NEXT_SUFFIX, PREVIOUS_SUFFIX
 from drkit.common import process
@@ -104,8 +107,6 @@ def _sensitive_files(config: Config) -> tuple[set[Path], set[Path]]:
 
 
 def _kubeconfig_secrets(kubeconfig: Path) -> Iterator[Path]:
-    from ruamel.yaml import YAML
-    from ruamel.yaml.error import YAMLError
 
     with suppress(OSError, ValueError, YAMLError, LookupError, TypeError):  # the API check reports a broken file
         for entry in YAML(typ="safe", pure=True).load(kubeconfig)["users"]:

@@ -6,7 +6,10 @@ import logging
 import threading
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import hcloud
+import requests
 
 from drkit.common import progress
 from drkit.common.config import secrets
@@ -24,10 +27,6 @@ from drkit.setup.checks.runner import CheckNote, CheckSpec
 from drkit.sources.k3s.restore.server_access import authorized_key, target_ssh_settings
 from drkit.vault.borg import open_vaults
 from drkit.vault.points import archive_reader, catalog, signing
-
-if TYPE_CHECKING:
-    import hcloud
-
 
 _AVAILABILITY_TIMEOUT = 300.0
 
@@ -239,8 +238,6 @@ def _configured_tokens(config: Config) -> Iterator[tuple[str, Secret, bool]]:
 
 
 def _check_token(config: Config, secret: Secret, section: str, *, needs_write: bool) -> CheckNote:
-    import hcloud
-    import requests
 
     token = secrets.fetch(secret, section)
     client = hcloud.Client(
@@ -296,8 +293,6 @@ def _has_write_access(client: hcloud.Client) -> bool:
     The API rejects a read-only token before it validates the request
     (https://docs.hetzner.cloud/reference/cloud#errors).
     """
-    import hcloud
-
     try:
         client.request("POST", "/ssh_keys", json={})
     except hcloud.APIException as error:

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
+import psycopg
+
 from drkit.cluster.nodes.inventory import cluster_machines, connect_node
 from drkit.cluster.nodes.ssh import SshNode
 from drkit.common import process
@@ -18,12 +20,14 @@ from drkit.drill.faults.watchdog import watchdog_obstacle
 from drkit.drill.scenario_files import find_scenarios, load_scenarios
 from drkit.providers.hetzner.project import cloud_endpoint
 from drkit.restore.old_cluster import check_health_url
+from drkit.service.monitor import prometheus
 from drkit.setup.checks.runner import CheckNote, CheckSpec
 from drkit.setup.discover import probe_url
 from drkit.sources.from_config import read_dsn
 from drkit.sources.postgres.client import programs
 from drkit.sources.postgres.scratch import container, sandbox_command
-from drkit.sources.postgres.wal.wal_streams import WalStream
+from drkit.sources.postgres.wal.wal_recovery import require_architecture
+from drkit.sources.postgres.wal.wal_streams import WalStream, configured_streams
 
 _SCRATCH_HINT = "for verify --deep: install postgresql-VERSION (no service is needed), or a Docker engine for this user"
 
@@ -38,7 +42,6 @@ def database_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_database(config: Config, database: DsnDatabase) -> CheckNote:
-    import psycopg
 
     dsn = read_dsn(database, "databases")
     try:
@@ -89,7 +92,6 @@ def _check_pushgateway(url: str) -> CheckNote:
 
 
 def _check_textfile(path: Path) -> CheckNote:
-    from drkit.service.monitor import prometheus
 
     prometheus.check_textfile_path(path)
     if not os.access(path.parent, os.W_OK):
@@ -196,8 +198,6 @@ def _check_watchdog(config: Config) -> CheckNote:
 
 def replication_checks(config: Config) -> list[CheckSpec]:
     """Return a check of the privileges, settings and programs for each archived server."""
-    from drkit.sources.postgres.wal.wal_streams import configured_streams
-
     try:
         streams = configured_streams(config)
     except ConfigurationError:  # the database's own check reports the secret
@@ -208,7 +208,6 @@ def replication_checks(config: Config) -> list[CheckSpec]:
 
 
 def _check_wal_stream(stream: WalStream) -> str | CheckNote:
-    from drkit.sources.postgres.wal.wal_recovery import require_architecture
 
     with stream.connect() as primary, primary.session() as session:
         primary.require_safe_settings(session)

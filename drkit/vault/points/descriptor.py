@@ -102,7 +102,7 @@ class SourceEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class Shrinkage:
-    """A source lost most of its content since the point ``last_good`` in one vault; see ``drkit.vault.points.retention``."""
+    """A source lost most of its content since the point ``last_good`` in one vault; see ``retention.py``."""
 
     source: str
     vault: str

@@ -18,7 +18,6 @@ from drkit.backup.backup_run import BackupRequest, BackupRun
 from drkit.backup.open_sources import SMALL_SOURCE_BYTES
 from drkit.backup.prune import PruneRun
 from drkit.backup.verify_run import VerifyRun
-from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.common.clock import SystemClock
 from drkit.common.config.model import Config
@@ -38,6 +37,7 @@ from drkit.vault.points.archive_names import DESCRIPTOR
 from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.site import Site
 from drkit.vault.vault import ArchiveInput, StoredArchive, VaultReader
 from tests.support.vault.memory_vault import MemoryVault
 from tests.support.waiting import until
@@ -324,8 +324,8 @@ def test_verify_of_one_point_accepts_pruned_archives_but_reports_missing_ones(
     )
     BackupRun(vaults.config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=sources[1:]))
     PruneRun(vaults.config, vaults, load_verifier(vaults.config), SystemClock(), PlainReporter()).execute(apply=True)
-    setup = CommandSetup(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
-    monkeypatch.setattr("drkit.cli.verify.set_up", lambda _, **__: setup)
+    setup = Site(vaults.config, cast("Any", vaults), load_verifier(vaults.config), tmp_path / "drkit.yaml")
+    monkeypatch.setattr("drkit.vault.site.open_site", lambda _, **__: setup)
 
     def verified(*options: str) -> int:
         return CliRunner().invoke(app, ["verify", first.id, *options]).exit_code

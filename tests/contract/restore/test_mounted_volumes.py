@@ -20,7 +20,6 @@ import pytest
 from typer.testing import CliRunner
 
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.api import Object
 from drkit.cluster.kube.client import connect
@@ -32,6 +31,7 @@ from drkit.common.progress import PlainReporter
 from drkit.setup.checks.cluster_checks import READ_RBAC_FILE, VOLUMES_RBAC_FILE, load_permissions
 from drkit.sources.volumes import volume_archive
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.site import Site
 from tests.contract.backup.test_multiple_vaults import Vaults
 from tests.contract.restore.test_volume_round_trip import VOLUMES, Cluster, Restore
 from tests.support.k3s.directory_node import DirectoryNode
@@ -228,10 +228,9 @@ def live(node: KubeletNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     config = vaults.config.model_copy(update={"targets": {"live": target}})
     source = replace(node.cluster.source(node), vaults=tuple(vaults))
     assert BackupRun(config, vaults, SystemClock(), PlainReporter()).execute(BackupRequest(sources=(source,))).complete
-    setup = CommandSetup(config, cast("Any", vaults), load_verifier(config), tmp_path)
+    setup = Site(config, cast("Any", vaults), load_verifier(config), tmp_path)
     api = connect(node.cluster.api.access)
-    for command in ("restore", "points"):
-        monkeypatch.setattr(f"drkit.cli.{command}.set_up", lambda _: setup)
+    monkeypatch.setattr("drkit.vault.site.open_site", lambda _: setup)
     monkeypatch.setattr("drkit.sources.k3s.restore.cluster_api.AdminApi.api", lambda *_: api)
     monkeypatch.setattr("drkit.restore.workload_data.connect_node", lambda *_: node)
     return Live(node.cluster.path)

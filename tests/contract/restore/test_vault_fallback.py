@@ -17,7 +17,6 @@ from typer.testing import CliRunner
 
 from drkit.audit.from_recovery_point import snapshot_from_point
 from drkit.backup.backup_run import BackupRequest, BackupRun
-from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.cluster.kube.client import connect
 from drkit.cluster.nodes.inventory import LocalNode
@@ -46,6 +45,7 @@ from drkit.vault.points.descriptor import PARTIAL
 from drkit.vault.points.point import SourceCopies
 from drkit.vault.points.selection import select_newest
 from drkit.vault.points.signing import load_verifier
+from drkit.vault.site import Site
 from drkit.vault.vault import VaultReader
 from tests.contract.backup.test_multiple_vaults import BOTH, Source, Vaults
 from tests.contract.restore.test_volume_round_trip import NODES, Cluster, Machines
@@ -186,11 +186,10 @@ def empty_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoV
         damaged_site.cluster.bind()
         damaged_site.vaults.update(cluster=damaged_site.first, offsite=damaged_site.second)
         config, vaults = damaged_site.vaults.config, cast("Any", damaged_site.vaults)
-        for command in ("restore", "verify", "points"):
-            monkeypatch.setattr(
-                f"drkit.cli.{command}.set_up",
-                lambda _, **__: CommandSetup(config, vaults, load_verifier(config), tmp_path),
-            )
+        monkeypatch.setattr(
+            "drkit.vault.site.open_site",
+            lambda _, **__: Site(config, vaults, load_verifier(config), tmp_path),
+        )
         yield damaged_site
 
 

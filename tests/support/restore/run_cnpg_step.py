@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from drkit.cli.common import set_up
 from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.kube.api import list_items
 from drkit.cluster.kube.client import HttpApi
@@ -29,6 +28,7 @@ from drkit.vault.points.archive_reader import stream_archive
 from drkit.vault.points.catalog import open_descriptor, read_catalog
 from drkit.vault.points.descriptor import SourceEntry
 from drkit.vault.points.selection import select_newest
+from drkit.vault.site import open_site
 from drkit.vault.vault import Vault
 
 DATABASE_STEPS: dict[str, Callable[[TargetDatabase], Any]] = {
@@ -43,7 +43,7 @@ JOBS = 2
 
 class RestoreSteps:
     def __init__(self, config: Path, cluster_name: str, restore: str) -> None:
-        setup = set_up(config)
+        setup = open_site(config)
         namespace, _, name = cluster_name.partition("/")
         self.cluster, self.restore, self.vaults = PostgresCluster(namespace, name), restore, setup.vaults
         kube = connect_cluster(setup.config.cluster)

@@ -13,9 +13,7 @@ import typer.main
 from typer.testing import CliRunner
 
 from drkit.cli.common import indent_lines
-from drkit.cli.completion import cache_names
 from drkit.cli.main import app
-from drkit.common.config.loader import load_config
 from drkit.common.errors import EXIT_CODES
 from drkit.common.text_format import fit_table
 
@@ -128,7 +126,14 @@ def test_help_imports_no_library_but_typer() -> None:
     script = "import sys; old = set(sys.modules); from drkit.cli.main import app; app(['-h'], standalone_mode=False)"
     output = subprocess.check_output([sys.executable, "-c", f"{script}; print(*set(sys.modules) - old)"], text=True)
     packages = {name.partition(".")[0] for name in output.splitlines()[-1].split()}
-    assert packages - sys.stdlib_module_names <= {"drkit", "typer", "annotated_doc", "shellingham", "typing_extensions"}
+    assert packages - sys.stdlib_module_names <= {
+        "drkit",
+        "drkit_lab",
+        "typer",
+        "annotated_doc",
+        "shellingham",
+        "typing_extensions",
+    }
 
 
 def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
@@ -139,9 +144,6 @@ def test_options_before_a_subcommand_of_points_apply_to_it() -> None:
     ("line", "expected"),
     [
         ("restore --config my.yaml --to ", ["spare"]),
-        ("restore --config my.yaml --only d", ["database", "database/shop"]),
-        ("points show --config my.yaml 2", ["20260301T030000Z-abc123"]),
-        ("points files --config my.yaml latest database/", ["database/shop"]),
         ("schedule once --config my.yaml b", ["backup", "backup/cluster"]),
         ("restore --mode ", ["etcd", "manifests"]),
         ("runbook every", ["every-server-lost"]),
@@ -154,8 +156,9 @@ def test_completion_offers_known_and_harmless_names(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     vault = '{url: a, passphrase: {env: UNSET}, schedule: "0 3 * * *"}'
-    Path("my.yaml").write_text(f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\ntargets: {{spare: {{}}}}")
-    cache_names(load_config(Path("my.yaml")), {"20260301T030000Z-abc123": ["database/shop", "database/$(id)"]})
+    Path("my.yaml").write_text(
+        f"cluster: {{kubeconfig: a}}\nvaults: {{cluster: {vault}}}\ntargets: {{spare: {{}}, $(id): {{}}}}"
+    )
     env = {"_DRKIT_COMPLETE": "complete_bash", "COMP_WORDS": f"drkit {line}", "COMP_CWORD": str(line.count(" ") + 1)}
     result = CliRunner().invoke(app, env=env)
     assert (result.exit_code, result.stdout.split()) == (0, expected)

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
-from drkit.cli.common import CommandSetup
 from drkit.cli.main import app
 from drkit.common.config.job_sections import MetricsScope
 from drkit.common.errors import DeliveryFailed, UsageError
@@ -25,6 +24,7 @@ from drkit.service.monitor.prometheus import CARDINALITY_LIMITS, FAMILIES, build
 from drkit.service.monitor.status_assessment import StatusAssessment, assess_status
 from drkit.service.monitor.status_facts import EscrowFacts, JobFacts, RestoreFacts, VaultFacts
 from drkit.sources.postgres.wal.wal_maintenance import ContinuousStatus
+from drkit.vault.site import Site
 from tests.support.builders import NOON, failed, point, source
 from tests.support.drill.example import passed
 from tests.support.http_sink import Sink, sink
@@ -125,9 +125,9 @@ def test_metrics_use_a_short_lock_wait(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("BORG", "correct horse battery staple")
     file = tmp_path / "drkit.yaml"
     file.write_text("vaults: {databases: {url: vault, passphrase: {env: BORG}, lock_wait: 3600}}\n", encoding="utf-8")
-    setups: list[CommandSetup] = []
+    setups: list[Site] = []
 
-    def fake_status(setup: CommandSetup) -> tuple[StatusAssessment, None]:
+    def fake_status(setup: Site) -> tuple[StatusAssessment, None]:
         setups.append(setup)
         return sample_status(), None
 

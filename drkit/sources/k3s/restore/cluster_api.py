@@ -38,6 +38,7 @@ from drkit.cluster.nodes.node import Node
 from drkit.common import process
 from drkit.common.errors import ClusterBusy, DrkitError, KubeRefused, KubeUnreachable, RestoreFailed
 from drkit.common.text_format import join_host_port, join_truncated, printable
+from drkit.common.waiting import poll
 from drkit.restore.plan import cluster_plan
 from drkit.restore.plan.rebuild_spec import PARTIAL
 from drkit.sources.k3s.restore import install_k3s, stale_objects
@@ -267,7 +268,7 @@ def wait_for_nodes(api: KubeApi, names: Iterable[str], seconds: float, *, networ
         RestoreFailed: the wait timed out.
     """
     expected = list(names)
-    unready = process.poll(
+    unready = poll(
         lambda: _unready_nodes(api, expected, network=network), until=not_, seconds=seconds, interval=_POLL_SECONDS
     )
     if unready:

@@ -19,8 +19,8 @@ from typing import Final
 
 from drkit.cluster.kube import api_errors, fields
 from drkit.cluster.kube.api import FIELD_MANAGER, KubeApi, Object, Resource, get_if_exists, list_if_served
-from drkit.common import process
 from drkit.common.errors import KubeRefused
+from drkit.common.waiting import poll
 from drkit.sources.objects import restorable
 from drkit.sources.objects.restorable import desired_state, strip_generated_fields
 from drkit.sources.objects.restore.object_selection import K3sComponents, ObjectEntry, managed_reason
@@ -236,7 +236,7 @@ class ObjectApplier:
         def is_deleted() -> bool:
             return (current := get_if_exists(self.api, path)) is None or current["metadata"].get("uid") != uid
 
-        if not process.poll(is_deleted, until=bool, seconds=_DELETE_SECONDS, interval=_POLL_SECONDS):
+        if not poll(is_deleted, seconds=_DELETE_SECONDS, interval=_POLL_SECONDS):
             raise ApplyRejected("a finalizer is blocking deletion of the existing object", transient=True)
         self._write(path, desired)
         return ApplyResult(ApplyAction.REPLACED, changed)

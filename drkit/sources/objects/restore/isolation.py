@@ -34,6 +34,7 @@ from drkit.common import safe_yaml
 from drkit.common.errors import TargetNotEmpty
 from drkit.providers.provider import REMOVED, ResourceResult
 from drkit.sources.objects import restorable
+from drkit.sources.objects.apply_order import TypedObject
 from drkit.sources.objects.restorable import unbind_claim
 from drkit.sources.objects.restore.suspend_workloads import (
     DEFERRED_CONTROLLERS,
@@ -306,9 +307,6 @@ def reap_namespaces(api: KubeApi, now: datetime) -> Iterator[ResourceResult]:
         if api.delete(f"{_NAMESPACES}/{name}", uid=namespace["metadata"]["uid"]):
             yield ResourceResult("namespace", name, REMOVED)
 
-
-
-from drkit.sources.objects.apply_order import TypedObject
 
 NamespaceMap = Mapping[str, str]
 

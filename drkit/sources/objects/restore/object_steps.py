@@ -13,11 +13,11 @@ from drkit.cluster.cnpg import PostgresCluster
 from drkit.cluster.declared_patches import apply_declared_patches, select_drifted
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeApi, Object, Resource, get_if_exists, list_items
-from drkit.common import process
 from drkit.common.clock import parse_timestamp
 from drkit.common.config.patch_section import ChartPatch, ObjectPatch
 from drkit.common.errors import PreflightFailed, RestoreFailed, TargetNotEmpty
 from drkit.common.text_format import join_truncated
+from drkit.common.waiting import poll
 from drkit.providers import naming
 from drkit.restore.blocked_data import REFUSED_OBJECTS, create_or_omit_cluster, refusal_lookup
 from drkit.restore.context import RestoreContext, database_hosts, parse_cluster_name, planned_databases
@@ -388,7 +388,7 @@ class ObjectSteps:
         self, api: KubeApi, objects: SpooledObjects, transform: Transform, refused: Collection[ObjectEntry]
     ) -> ObjectVerification:
         """Compare until only refused objects are missing, or the time is up."""
-        return process.poll(
+        return poll(
             lambda: verify_objects(api, objects, transform),
             until=lambda comparison: all(entry in refused for entry in find_missing(objects, comparison)),
             seconds=_COMPLETE_SECONDS,

@@ -20,8 +20,8 @@ from typing import Any
 from drkit.cluster.cnpg import CONTAINER, PostgresCluster
 from drkit.cluster.kube import fields
 from drkit.cluster.kube.api import KubeClient, Object, get_if_exists, list_if_served
-from drkit.common import process
 from drkit.common.errors import KubeRefused, SourceFailed
+from drkit.common.waiting import poll
 from drkit.restore.context import RestoreContext
 from drkit.restore.plan import cluster_plan
 from drkit.sources.k3s.restore.stale_objects import CLUSTERS, SECRETS
@@ -200,7 +200,7 @@ def _start_donor(api: KubeClient, cluster: PostgresCluster, spec: Object, physic
     def is_running() -> bool:
         return fields.text(api.get(paths[0]), "status", "phase") == "Running"
 
-    if not process.poll(is_running, until=bool, seconds=_START_SECONDS, interval=1.0):
+    if not poll(is_running, seconds=_START_SECONDS, interval=1.0):
         raise SourceFailed(f"the pod {name} did not start")
     _upload_files(api, cluster, physical)
     _require_same_collations(PodDatabase(api, cluster.namespace, name, "template1"))

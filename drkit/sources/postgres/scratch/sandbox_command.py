@@ -34,7 +34,10 @@ _SYSTEM_PATHS = (
     *("/bin", "/lib", "/lib64", "/usr/bin", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share"),
     *("/etc/alternatives", "/etc/group", "/etc/ld.so.cache", "/etc/localtime", "/etc/nsswitch.conf", "/etc/passwd"),
 )
-_BOOTSTRAP = "import sys; sys.path.append(sys.argv.pop(1)); from drkit.sources.postgres.scratch.sandbox_supervisor import main; main()"
+_BOOTSTRAP = (
+    "import sys; sys.path.append(sys.argv.pop(1));"
+    " from drkit.sources.postgres.scratch.sandbox_supervisor import main; main()"
+)
 _PROBE_SECONDS = 60.0
 
 

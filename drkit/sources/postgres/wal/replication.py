@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from drkit.common import process
 from drkit.common.config.sections import Model
@@ -24,7 +24,7 @@ from drkit.sources.postgres.client.connection import Dsn, libpq_environment
 if TYPE_CHECKING:
     import psycopg
 
-    Connection = psycopg.Connection[tuple[Any, ...]]
+Connection: TypeAlias = "psycopg.Connection[tuple[Any, ...]]"
 
 
 _PAGE_HEADER_BYTES, _SEGMENT_HEADER_BYTES = 24, 40

@@ -7,13 +7,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from drkit.common.clock import format_timestamp
+from drkit.common.clock import SystemClock, format_timestamp
 from drkit.common.config.sections import DATABASES, WAL, source_matches, source_names
 from drkit.common.errors import DrkitError, NoRepository, VerificationFailed
+from drkit.common.progress import Reporter
 from drkit.sources.postgres.wal import wal_archive
 from drkit.sources.postgres.wal.wal_archive import WalArchive, WalListing
 from drkit.sources.postgres.wal.wal_archiver import WalSpool
 from drkit.vault.points import archive_names
+from drkit.vault.site import Site
 
 MAX_LAG_SECONDS = 300
 
@@ -109,3 +111,10 @@ def _base_archives(archive: WalArchive, vault: str) -> Iterator[tuple[str, str]]
         for item in archive.vaults[vault].archives():
             if item.name.startswith(prefix) and (created := archive_names.point_time(item.name.removeprefix(prefix))):
                 yield item.name, format_timestamp(created)
+
+
+def read_continuous_status(site: Site, reporter: Reporter) -> tuple[ContinuousStatus, ...]:
+    """Return the recovery periods and the lag of each source with ``continuous: true``, as of now."""
+    if not site.config.wal_databases:
+        return ()
+    return continuous_status(WalArchive(site.config, site.vaults, reporter), SystemClock().now())

@@ -1,0 +1,48 @@
+"""Findings: what ``check``, ``status``, ``audit``, ``verify`` and drills report to the user."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+from drkit.common.values import Value
+
+
+class Severity(StrEnum):
+    """How much a finding matters, from least to most."""
+
+    OK = "ok"
+    """The subject was tested, and works."""
+    SKIPPED = "skipped"
+    """The subject was not tested."""
+    NOTE = "note"
+    WARNING = "warning"
+    """The subject needs attention, but the command does not fail."""
+    ERROR = "error"
+    CRITICAL = "critical"
+    """Data is lost, or would be."""
+
+    @property
+    def rank(self) -> int:
+        return list(Severity).index(self)
+
+
+class Finding(Value):
+    """One observation about a subject, and what to do about it."""
+
+    severity: Severity = Severity.ERROR
+    code: str = ""
+    """A stable name for the kind of finding, such as an audit rule."""
+    subject: str = ""
+    """Such as ``database/shop`` or ``Deployment kube-system/coredns``."""
+    message: str
+    hint: str = ""
+
+    @property
+    def is_failure(self) -> bool:
+        return self.severity.rank >= Severity.ERROR.rank
+
+
+def worst_severity(findings: Iterable[Finding]) -> Severity:
+    """Return the highest severity, or ``OK`` without findings."""
+    return max((finding.severity for finding in findings), key=lambda severity: severity.rank, default=Severity.OK)

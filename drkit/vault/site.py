@@ -1,0 +1,80 @@
+"""A site: one ``drkit.yaml`` with its vaults and trusted keys. It is the first argument of most use cases."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from drkit.common.config.loader import find_config, load_config
+from drkit.common.config.model import Config
+from drkit.common.config.setup_names import require_own_name
+from drkit.common.errors import UsageError
+from drkit.vault.borg import BorgVault, open_vaults
+from drkit.vault.points.catalog import Catalog, read_catalog
+from drkit.vault.points.missing_archives import explain_missing_archives, read_all_recorded_archives
+from drkit.vault.points.signing import Verifier, load_verifier
+
+
+@dataclass(frozen=True)
+class Site:
+    """The configuration, vaults and signature verifier that most commands need."""
+
+    config: Config
+    vaults: Mapping[str, BorgVault]
+    verifier: Verifier
+    file: Path
+
+    def vault(self, name: str) -> BorgVault:
+        """Return the vault that the user named.
+
+        Raises:
+            UsageError: the vault is not configured.
+        """
+        if name not in self.vaults:
+            raise UsageError(f"no vault {name} in {self.file}", f"choose one of: {', '.join(self.vaults)}")
+        return self.vaults[name]
+
+    def read_catalog(self, *, from_vault: str = "") -> Catalog:
+        """Read the catalog, and classify missing archives as pruned or lost.
+
+        Args:
+            from_vault: use only this vault's copy of the sources that are backed up to it.
+        """
+        if from_vault:
+            self.vault(from_vault).archives()  # its error must not be hidden by a vault that answers
+        listing = read_catalog(self.config.cluster.name, self.vaults, self.verifier)
+        listing = explain_missing_archives(
+            listing, self.config.retention, read_all_recorded_archives(self.vaults, self.config.cluster.name)
+        )
+        return listing.from_vault(from_vault) if from_vault else listing
+
+
+def read_own_config(config_file: Path | None, *, claim_name: bool = False) -> tuple[Config, Path]:
+    """Return the configuration and its file, for a command that uses the records under ``cluster.name``."""
+    file = find_config(config_file)
+    config = load_config(file)
+    require_own_name(config, file, claim=claim_name)
+    return config, file
+
+
+def open_site(
+    config_file: Path | None, *, pruning: bool = False, lock_wait: float | None = None, uses_records: bool = False
+) -> Site:
+    """Load the configuration and the trusted keys, and open the vaults.
+
+    Args:
+        config_file: None searches the default locations.
+        pruning: whether to use each vault's ``prune_key``.
+        lock_wait: upper limit for each vault's ``lock_wait``, in seconds.
+        uses_records: whether to refuse a name that another setup owns. A restore is never refused for that.
+    """
+    file = find_config(config_file)
+    config = read_own_config(file)[0] if uses_records else load_config(file)
+    if lock_wait is not None:
+        capped = {
+            name: vault.model_copy(update={"lock_wait": min(vault.lock_wait, lock_wait)})
+            for name, vault in config.vaults.items()
+        }
+        config = config.model_copy(update={"vaults": capped})
+    return Site(config, open_vaults(config, pruning=pruning), load_verifier(config), file)
